@@ -1,6 +1,7 @@
 """Does `aegis` understand its words, and does it say clearly when it doesn't?"""
 
 import errno
+import os
 import re
 import subprocess
 import sys
@@ -138,7 +139,7 @@ def test_version_names_the_formats_it_speaks(aegis):
         (["kv", "incr", "a", "--by", "much"], '"much"'),
         (["kv", "list", "--limit", "0"], "--limit 0"),
         (["kv", "list", "a", "--end", "b"], "PREFIX goes with neither"),
-        (["import", "data.xlsx"], "is it jsonl or csv?"),
+        (["import", os.devnull], "is it jsonl or csv?"),
         (["import", "data.jsonl", "--from-line", "0"], "--from-line 0"),
         (["import", "data.jsonl", "--in-flight", "5000"], "--in-flight 5000"),
         (["demo", "--nodes", "4"], "--nodes 4"),
