@@ -196,7 +196,7 @@ class NotEverywhere(AegisError):
 
 
 class DeadlineExceeded(AegisError, TimeoutError):
-    """No answer to a read came in time. It is a TimeoutError, too."""
+    """No answer to a read came in time, or a transaction timed out before its commit. It is a TimeoutError, too."""
 
 
 class SessionExpired(AegisError):

@@ -320,6 +320,22 @@ def test_conflicts_without_end_are_told_when_the_time_is_over() -> None:
     run(main())
 
 
+def test_a_transaction_that_has_timed_out_sends_no_commit() -> None:
+    async def main() -> None:
+        async with FakeCluster("a").client() as db:
+            tx = db.transaction(timeout=1.0)
+            await tx.increment("n")
+            await asyncio.sleep(2.0)
+
+            with pytest.raises(DeadlineExceeded, match="nothing was written"):
+                await tx.commit()
+
+            assert tx.state is TransactionState.ABORTED
+            assert await db.get("n") is None
+
+    run(main())
+
+
 async def test_misuse_is_named_before_anything_is_sent(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     tx = db.transaction()

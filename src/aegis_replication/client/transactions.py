@@ -13,6 +13,7 @@ from aegis_replication.client.levels import QUORUM, READINGS, Reading
 from aegis_replication.errors import (
     AegisError,
     Conflict,
+    DeadlineExceeded,
     InvalidArgument,
     LimitExceeded,
     NotAnInteger,
@@ -223,6 +224,11 @@ class Transaction:
 
     async def _carry_out(self) -> None:
         """Send the writes, with what was read as their condition."""
+        if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
+            raise DeadlineExceeded(
+                f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
+                "again, or give it a longer timeout"
+            )
         operations: list[Operation] = [
             Delete(name) if value is None else Put(name, value) for name, value in self._written.items()
         ]
