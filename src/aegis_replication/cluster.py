@@ -234,7 +234,7 @@ class Cluster:
         self, node: NodeId, address: str, *, voter: bool = True, wait: bool = True, timeout: float | None = None
     ) -> NodeInfo:
         """Add `node`, which other nodes reach at `address`. With `voter` it becomes a voter once it has caught up."""
-        count = len((await self.client.members(timeout=timeout)).members)
+        count = sum(row.node != node for row in (await self.client.members(timeout=timeout)).members)
         if count >= self.config.max_nodes:
             raise ChangeRefused(f"{node} would be member {count + 1} of at most max_nodes = {self.config.max_nodes}")
         members = await self.client.add_node(node, address, voter=voter, wait=wait, timeout=timeout)

@@ -80,6 +80,15 @@ async def test_nodes_come_and_go(aegis_cluster: LocalCluster) -> None:
         await Cluster(cluster.client, ClusterConfig(max_nodes=2)).add("n4", "127.0.0.1:1")
 
 
+async def test_adding_the_last_node_that_fits_can_be_repeated(aegis_cluster: LocalCluster) -> None:
+    cluster = Cluster(aegis_cluster.client(), ClusterConfig(max_nodes=4))
+    await cluster.add("n4", "127.0.0.1:1", voter=False, wait=False)
+
+    again = await cluster.add("n4", "127.0.0.1:1", voter=False, wait=False)
+
+    assert (again.id, again.role) == ("n4", "learner")
+
+
 async def test_a_member_that_changed_is_described_by_itself_too(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client())
     await cluster.client.put("k", "v", consistency="all")
