@@ -124,3 +124,10 @@ async def test_all_means_every_voter_once() -> None:
     await Voters(members, replicas).wait_shown("put b'k'", b"", asyncio.get_running_loop().time() + 1.0, is_read=False)
 
     assert replicas.asked == ["n1:7480", "n2:7480"], "learners count for nothing; both halves of a change count"
+
+
+async def test_the_mutant_that_waits_for_learners_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aegis_replication.client.levels._VOTING_ROLES", ("voter", "leaving", "learner"))
+
+    with pytest.raises(AssertionError, match="learners count for nothing"):
+        await test_all_means_every_voter_once()

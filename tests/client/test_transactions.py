@@ -1,6 +1,7 @@
 """Transactions of a client: what they see, when they are carried out, and which misuse is refused."""
 
 import asyncio
+from random import Random
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from aegis_replication.errors import (
     TransactionEnded,
 )
 from aegis_replication.local import LocalCluster
+from aegis_replication.simulation.mutants.mutant import around
 
 
 async def test_a_transaction_reads_what_it_wrote(aegis_cluster: LocalCluster) -> None:
@@ -244,6 +246,21 @@ def test_work_runs_again_only_after_a_certain_conflict() -> None:
     run(main())
 
 
+async def test_work_does_not_run_again_after_an_unknown_outcome_though_time_is_left() -> None:
+    async def lose_answer(*arguments: Any, **options: Any) -> Any:
+        raise OutcomeUnknown("the commit", "its session has expired")
+
+    tx = Transaction(lose_answer, lose_answer, timeout=None, random=Random(1))
+    await tx.put("a", "1")
+    with pytest.raises(OutcomeUnknown) as caught:
+        await tx.commit()
+
+    with pytest.raises(OutcomeUnknown):
+        await tx.restart_after(caught.value)
+
+    assert tx.state is TransactionState.UNKNOWN
+
+
 async def test_work_that_has_committed_never_runs_again(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -394,3 +411,26 @@ def test_blocking_transact_refuses_an_async_function_by_name() -> None:
             db.transact(reserve)
 
         assert db.get("seats") is None
+
+
+# --- mutants of the client, which the simulator doesn't run ---------------------------------------------------------
+
+
+def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> None:
+    async def mistake(carry_out: Any, tx: Transaction) -> None:
+        try:
+            await carry_out(tx)
+        except OutcomeUnknown:
+            raise Conflict(b"unknown") from None
+
+    with around(Transaction, "_carry_out", mistake).applied(), pytest.raises(Conflict, match="unknown"):
+        test_work_runs_again_only_after_a_certain_conflict()
+
+
+async def test_the_mutant_that_checks_no_absent_key_is_found(aegis_cluster: LocalCluster) -> None:
+    async def mistake(carry_out: Any, tx: Transaction) -> None:
+        tx._read = {key: item for key, item in tx._read.items() if item is not None}
+        await carry_out(tx)
+
+    with around(Transaction, "_carry_out", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
+        await test_a_key_that_came_meanwhile_is_a_conflict(aegis_cluster)

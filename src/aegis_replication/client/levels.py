@@ -16,6 +16,8 @@ QUORUM: Final = "quorum"
 ALL: Final = "all"
 LINEARIZABLE: Final = "linearizable"  # another name of QUORUM
 
+_VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configuration
+
 
 class Reading(NamedTuple):
     """Which node answers a read, and how old its state may be."""
@@ -83,7 +85,7 @@ class Voters:
             members = await self._members(timeout=max(deadline - loop.time(), 0.001))
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
-        voters = [row for row in members.members if row.role in ("voter", "leaving")]
+        voters = [row for row in members.members if row.role in _VOTING_ROLES]
         answers = await asyncio.gather(
             *(
                 self._replicas.read(what, query, 0, max(deadline - loop.time(), 0.001), at=row.client_address)

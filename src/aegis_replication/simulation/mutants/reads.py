@@ -87,6 +87,15 @@ def _proof_needs_no_entry(until_ms: Any, freshness: Freshness, age_ms: float, ap
 # --- levels ---------------------------------------------------------------------------------------------------------
 
 
+def _forget_own_log(may_show: Any, freshness: Freshness, applied: EntryId) -> bool:
+    freshness._started_at = 0
+    return bool(may_show(freshness, applied))
+
+
+def _forget_leaders_commit(on_leader: Any, freshness: Freshness, term: int, committed: int) -> None:
+    on_leader(freshness, term, 0)
+
+
 def _show_any_state(freshness: Freshness, applied: EntryId) -> bool:
     return True
 
@@ -96,6 +105,16 @@ READS = (
         "one_shows_any_state",
         "a replica that has just started answers reads of level one from its last snapshot",
         (instead(Freshness, "may_show", _show_any_state),),
+    ),
+    Mutant(
+        "one_goes_back_at_restart",
+        "a restarted replica answers reads of level one before it has applied what it may have shown before",
+        (around(Freshness, "may_show", _forget_own_log),),
+    ),
+    Mutant(
+        "newcomer_answers_early",
+        "a new replica answers reads of level one before it has applied what its first leader had committed",
+        (around(Freshness, "on_leader", _forget_leaders_commit),),
     ),
     Mutant(
         "vote_at_once_after_restart",
