@@ -38,5 +38,5 @@ def to_candidate(why: str, *, force: bool = False) -> Transition:
 
 
 def to_leader(why: str) -> Transition:
-    """Lead."""
+    """Return the transition of a candidate that has won its election."""
     return Transition(LEADER, why)

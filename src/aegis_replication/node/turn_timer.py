@@ -37,7 +37,7 @@ class TurnTimer:
         return 0.0 if self._handle is None else now_seconds() - self._due_seconds
 
     def cancel(self) -> None:
-        """Call no more."""
+        """Stop the timer."""
         if self._handle is not None:
             self._handle.cancel()
 

@@ -118,13 +118,13 @@ class CommandMachine(Protocol):
         """Raise InvalidCommand or LimitExceeded for a command that is out of bounds. Doesn't depend on the state."""
 
     def query(self, query: bytes) -> Any:
-        """See Machine."""
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine."""
+        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """See Machine. If it raises, the state is as it was."""
+        """Replace the state by the one that `freeze` wrote. If it raises, the state is as it was."""
 
 
 SessionRows = Mapping[bytes, bytes | None]
@@ -139,19 +139,22 @@ class DurableCommandMachine(Protocol):
     """
 
     kind: str
-    """See CommandMachine."""
+    """Names the machine in its snapshots, so that the state of another kind is refused."""
 
     handlers: Mapping[type, Callable[[Any], Any]]
-    """See CommandMachine. If the result is a Failure, nothing was changed."""
+    """The function for each command type, as in CommandMachine. If the result is a Failure, nothing was changed."""
 
     def check(self, command: Any) -> None:
-        """See CommandMachine."""
+        """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
 
     def query(self, query: bytes) -> Any:
-        """See Machine."""
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine. The copy leaves out the sessions. It shows the state as of this call while entries change it."""
+        """Return a consistent copy of the state, as pieces that are made as they are pulled.
+
+        The copy leaves out the sessions. It shows the state as of this call while entries change it.
+        """
 
     def open(self) -> tuple[int, int]:
         """Make the state ready. Return the term and index that were committed or synced last; (0, 0) for a new state.

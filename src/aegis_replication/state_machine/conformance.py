@@ -156,6 +156,7 @@ def _restores(make: Make, entries: Sequence[Entry]) -> None:
     before = target.digest()
 
     def broken() -> Iterator[bytes]:
+        """Yield all pieces but the last, then fail as a disk would."""
         yield from pieces[:-1]
         raise OSError("the copy can't be read on")
 

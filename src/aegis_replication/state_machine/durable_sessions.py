@@ -42,7 +42,10 @@ class DurableSessionMachine(SessionMachine):
         self._stored: set[SessionId] = set()
 
     def open(self) -> EntryId:
-        """See DurableMachine. Also loads the sessions that the machine stores."""
+        """Load the state from the disk, and return the last entry in it.
+
+        Also loads the sessions that the machine stores.
+        """
         term, index = self.own.open()
         try:
             rows = [(*_ROW.decode(row), name) for name, row in self.own.sessions()]
@@ -84,11 +87,11 @@ class DurableSessionMachine(SessionMachine):
         return rows
 
     def sync(self, position: EntryId) -> None:
-        """See DurableMachine."""
+        """Make durable all that was applied up to `position`."""
         self.own.sync(position.term, position.index)
 
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
-        """See DurableMachine."""
+        """Replace state, sessions and position by a snapshot's: durably, and as one."""
 
         def restore_own(stream: Iterator[bytes], sessions: OrderedDict[SessionId, Any]) -> Iterator[None]:
             """Restore the machine with the rows of all sessions, in one step."""
@@ -108,5 +111,5 @@ class DurableSessionMachine(SessionMachine):
         raise AssertionError("a state on a disk of its own comes with a position: restore_at")
 
     def close(self) -> None:
-        """See DurableMachine."""
+        """Have the wrapped machine release its disk."""
         self.own.close()

@@ -113,11 +113,11 @@ class KeyValueMachine:
         return self._revision
 
     def check(self, command: Any) -> None:
-        """See CommandMachine."""
+        """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
         self._limits.check(command)
 
     def begin(self, entry: Entry) -> None:
-        """See CommandMachine. Nothing here depends on time."""
+        """Ignore the entry of the next commands. Nothing here depends on time."""
 
     # --- commands ---
 
@@ -254,7 +254,7 @@ class KeyValueMachine:
     # --- queries ---
 
     def query(self, query: bytes) -> Any:
-        """See Machine."""
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
@@ -338,18 +338,18 @@ class KeyValueMachine:
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine."""
+        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
         # Nothing is copied now. See frozen_map.
         head = _Head("key-value", FORMAT_VERSION, self._revision, len(self._items))
         return _pieces(head, self._frozen.freeze(self._items, self._keys))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """See CommandMachine."""
+        """Replace the state by the one that `freeze` wrote."""
         for _ in self.restore_in_steps(pieces):
             pass
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """See `base.restore_in_steps`."""
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         head = _HEAD_DECODER.decode(next(stream, b""))
         if head.kind != self.kind:

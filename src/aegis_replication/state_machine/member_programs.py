@@ -274,6 +274,7 @@ class MemberPrograms:
         fields = msgspec.structs.fields(self._types[asked.tag])
 
         def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
+            """Return whether `read` means the same as the argument at `position`."""
             own = msgspec.msgpack.Decoder(fields[position].type)
             meant = own.decode(argument)
             encoded = _encode(meant)

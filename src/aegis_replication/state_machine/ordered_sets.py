@@ -98,6 +98,7 @@ def _ordered(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:
     """Return `operator` of a builtin set, changed so that its result is of the class `kind`."""
 
     def ordered(self: Any, *others: Any) -> Any:
+        """Return the operator's result as a set that has one order."""
         result = operator(self, *others)
         if result is NotImplemented and isinstance(others[0], Set):  # such as the keys of a dict
             result = operator(self, set(others[0]))
@@ -117,6 +118,7 @@ def _on_keys(operator: Callable[[Any, Any], Any], *, is_reflected: bool) -> Call
     """Return `operator` of the keys of a builtin dict, changed so that its result has the same order everywhere."""
 
     def operate(keys: OrderedKeys, other: Any) -> Any:
+        """Apply the operator to the dict's keys, and return a set that has one order."""
         own = dict.keys(keys._mapping)
         other = dict.keys(other._mapping) if isinstance(other, OrderedKeys) else other
         return one_order(operator(other, own) if is_reflected else operator(own, other))

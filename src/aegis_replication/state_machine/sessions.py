@@ -222,7 +222,7 @@ class SessionMachine:
     # --- before a command is logged ---
 
     def check(self, command: bytes) -> None:
-        """See Machine."""
+        """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
         try:
             session, sequence, floor, body = self._command.decode(command)
             if self._deep is not None and len(command) > _SHALLOW_BYTES:
@@ -245,13 +245,13 @@ class SessionMachine:
         return misdirected(body, self.inner.handlers, self.inner.kind)
 
     def join(self, commands: Sequence[bytes]) -> bytes:
-        """See Machine."""
+        """Return the payload of one entry that holds these checked commands, in this order."""
         return join_commands(commands)
 
     # --- commands ---
 
     def apply(self, entry: Entry) -> Sequence[Any]:
-        """See Machine."""
+        """Carry out all commands of an entry at once, and return a result for each."""
         results: Sequence[Any] = finish(self.apply_in_steps(entry))
         return results
 
@@ -368,11 +368,14 @@ class SessionMachine:
     # --- queries and snapshots ---
 
     def query(self, query: bytes) -> Any:
-        """See Machine."""
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
         return self.inner.query(query)
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine. The sessions come before the state of the wrapped machine."""
+        """Return a consistent copy of the state, as pieces that are made as they are pulled.
+
+        The sessions come before the state of the wrapped machine.
+        """
         table = [(name, each.floor, each.used, each.results.copy()) for name, each in self._sessions.items()]
         return self._pieces(table, self.inner.freeze())
 
@@ -392,17 +395,20 @@ class SessionMachine:
         yield from inner
 
     def comparable_pieces(self) -> Iterator[bytes]:
-        """See `base.comparable_pieces`. Results are left out, as error texts and new fields differ between programs."""
+        """Return the state as the pieces by which replicas are compared.
+
+        Results are left out, as error texts and new fields differ between programs.
+        """
         table = [(name, each.floor, each.used, sorted(each.results)) for name, each in self._sessions.items()]
         return chain(map(_ENCODER.encode, table), comparable_pieces(self.inner))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """See Machine."""
+        """Replace the state by the one that `freeze` wrote."""
         for _ in self.restore_in_steps(pieces):
             pass
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """See `base.restore_in_steps`."""
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         return self._restore_in_steps(pieces, lambda stream, sessions: restore_in_steps(self.inner, stream))
 
     def _restore_in_steps(
@@ -440,7 +446,7 @@ class SessionMachine:
         self.result_bytes = sum(session.bytes for session in sessions.values())
 
     def digest(self) -> str:
-        """See Machine."""
+        """Return a short hexadecimal digest that is equal on replicas that applied the same entries."""
         summed = xxhash.xxh3_64()
         for piece in self.comparable_pieces():
             summed.update(piece)

@@ -161,6 +161,7 @@ class _Table:
         before = state[name]
 
         def settle() -> bool:
+            """If the command has replaced the dict, check and track the new one. Return whether it has."""
             if state[name] is before:
                 return False
             warn_of_lost_type(self.where, state[name], has_parts=self._values.shape.mutable)
@@ -248,7 +249,7 @@ class UserMachine:
     # --- commands ---
 
     def begin(self, entry: Entry) -> None:
-        """See CommandMachine."""
+        """Note the entry of the next commands. Its stamp is their clock."""
         self.machine.__dict__["clock_ms"] = entry.stamp >> STAMP_LOGICAL_BITS
         self.machine.__dict__["index"] = entry.index
 
@@ -260,6 +261,7 @@ class UserMachine:
         journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
 
         def handle(call: Any, *, has_all_room: bool = False) -> Any:
+            """Run the command and return its result; if it raises, undo its changes and return a Failure."""
             journal.mode = Mode.COMMAND
             try:
                 result = answer(Context().run(bound, *values_of(call)))
@@ -285,7 +287,7 @@ class UserMachine:
     # --- queries ---
 
     def query(self, query: bytes) -> Any:
-        """See Machine."""
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
             asked = self._query.decode(query)
         except Exception as error:  # of a user's types, too
@@ -299,6 +301,7 @@ class UserMachine:
         journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
 
         def handle(call: Any) -> Any:
+            """Run the query and return its result, or a Failure if it raises or changes the state."""
             journal.mode = Mode.QUERY
             try:
                 result = answer(Context().run(bound, *values_of(call)))
@@ -315,7 +318,7 @@ class UserMachine:
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine."""
+        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
         machine = self.machine
         head = _Head(self.kind, FORMAT_VERSION, machine.clock_ms, machine.index, tuple(self._attributes))
         return _pieces(head, self._frozen())
@@ -326,7 +329,10 @@ class UserMachine:
         return [(name, each.freeze(state[name])) for name, each in self._attributes.items()]
 
     def comparable_pieces(self) -> Iterator[bytes]:
-        """See `base.comparable_pieces`. Attributes as at the start are left out: an earlier class may lack them."""
+        """Return the state as the pieces by which replicas are compared.
+
+        Attributes as at the start are left out: an earlier class may lack them.
+        """
         head = _Head(self.kind, FORMAT_VERSION, self.machine.clock_ms, self.machine.index, ())
         return _pieces(head, [(name, self._unless_begun(name, parts)) for name, parts in self._frozen()])
 
@@ -338,12 +344,12 @@ class UserMachine:
             yield from chain(first, parts)
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """See CommandMachine."""
+        """Replace the state by the one that `freeze` wrote."""
         for _ in self.restore_in_steps(pieces):
             pass
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """See `base.restore_in_steps`."""
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         head = _HEAD_DECODER.decode(next(stream, b""))
         if head.kind != self.kind:
@@ -385,6 +391,7 @@ def with_all_room(run: Callable[[], Any]) -> Any:
     """Return what `run` returns. It may nest calls as deeply as Python allows in all, however deep the stack is now."""
 
     def room_from(depth: int) -> int:
+        """Recurse until Python refuses, and return the depth that was reached."""
         try:
             return room_from(depth + 1)
         except RecursionError:

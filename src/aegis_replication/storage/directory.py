@@ -122,28 +122,36 @@ class DirectoryStorage:
 
     @property
     def notes(self) -> Sequence[str]:
+        """For people: what `recover` has corrected in log and snapshots, and damage that doesn't matter."""
         return [*self._log_notes, *self.snapshots.notes]
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
+        """Append all `writes` to the log, and flush it if `durable`. Raises what `Wal.write` raises."""
         self._wal.write(writes, durable=durable)
 
     @property
     def room_bytes(self) -> int | None:
+        """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
         return self._wal.room_bytes
 
     def flush(self) -> None:
+        """Make everything durable that was written to the log so far."""
         self._wal.flush()
 
     def begin_flush(self) -> tuple[Sequence[int], int]:
+        """Begin a flush by the helper process. Return the files to flush, and the position for `end_flush`."""
         return self._wal.begin_flush()
 
     def end_flush(self, position: int) -> None:
+        """Note that the flush begun with `position` has succeeded."""
         self._wal.end_flush(position)
 
     def fail(self, why: str) -> DiskFailed:
+        """Refuse every call from now on, and return the error to raise, which names the directory."""
         return self._wal.fail(f"{self.path}: {why}")
 
     def mark(self, *, durable: bool = True) -> None:
+        """Write a mark record. Raises DiskFailed if the directory was removed or emptied."""
         self._check_directory()
         self._wal.mark(durable=durable)
 
@@ -165,10 +173,12 @@ class DirectoryStorage:
             )
 
     def maintain(self) -> bool:
+        """Do one short step of recycling segments, and return whether there is more to do."""
         self._wal.room.is_slow = self.flushes.mode == "aside"
         return self._recycler.step()
 
     def stats(self) -> StorageStats:
+        """Return the figures of log, flushes and file system that `status` shows."""
         wal, flushes = self._wal, self.flushes
         median_ms, p99_ms = flushes.percentiles_ms()
         free_bytes, size_bytes = self._files.space(self.path)

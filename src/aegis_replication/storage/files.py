@@ -131,15 +131,18 @@ class RealFiles:
         self._sync_after_write: set[int] = set()
 
     def make_directory(self, path: str) -> None:
+        """Make a directory that only this user can enter, unless it exists."""
         with contextlib.suppress(FileExistsError):
             os.mkdir(path, 0o700)
 
     def list(self, path: str) -> list[str]:
+        """Return the names in a directory, sorted."""
         names = _with_spares(self._spares, lambda: os.listdir(path))
         self._fill_spares()
         return sorted(names)
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
+        """Open a file and return its descriptor, which forked children don't keep."""
         flags = _FLAGS[mode] | _FLAGS_ALWAYS
         if dsync and _DSYNC:
             flags |= _DSYNC
@@ -150,6 +153,7 @@ class RealFiles:
         return handle
 
     def close(self, handle: int) -> None:
+        """Close a descriptor. The spare ones are closed with the owner's lock."""
         self._sync_after_write.discard(handle)
         release_file(handle)
         os.close(handle)
@@ -160,9 +164,11 @@ class RealFiles:
         self._fill_spares()  # at once, before a connection takes the number that is free now
 
     def size(self, handle: int) -> int:
+        """Return the file's length in bytes."""
         return os.fstat(handle).st_size
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
+        """Return `size` bytes at `offset`, and fewer only where the file ends."""
         data = _pread(handle, size, offset)
         if len(data) == size or not data:
             return data
@@ -174,10 +180,12 @@ class RealFiles:
         return b"".join(parts)
 
     def forget_cached(self, handle: int) -> None:
+        """Drop the file's flushed pages from the cache of Linux; do nothing on other systems."""
         if sys.platform == "linux":
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def pwritev(self, handle: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
+        """Write all buffers at `offset`, going on after a short write."""
         if len(buffers) > _BUFFERS_MAX:
             buffers = (b"".join(buffers),)
         total = sum(map(len, buffers))
@@ -191,6 +199,7 @@ class RealFiles:
             self.sync(handle)
 
     def allocate(self, handle: int, size: int) -> None:
+        """Take room for `size` bytes: by posix_fallocate where that works, else by writing zeros."""
         if hasattr(os, "posix_fallocate"):
             try:
                 os.posix_fallocate(handle, 0, size)
@@ -202,15 +211,19 @@ class RealFiles:
             self.pwritev(handle, (bytes(min(_ZEROS_BYTES, size - offset)),), offset)
 
     def sync(self, handle: int) -> None:
+        """Make the file's bytes durable."""
         sync_descriptor(handle)
 
     def rename(self, source: str, target: str) -> None:
+        """Give a file another name, replacing a file that had it."""
         os.replace(source, target)
 
     def unlink(self, path: str) -> None:
+        """Remove a file. Raises FileNotFoundError if there is none."""
         os.unlink(path)
 
     def sync_directory(self, path: str) -> None:
+        """Make the directory's names durable."""
         if sys.platform == "win32":
             return  # a directory can't be opened there, and NTFS journals its names
         # Also through a link: systemd makes links to directories.
@@ -221,6 +234,7 @@ class RealFiles:
             self.close(handle)
 
     def lock(self, path: str, owner: bytes | None) -> int:
+        """Lock a file and return its descriptor: exclusively with `owner`, which is written into it; else shared."""
         flags = os.O_RDONLY if owner is None else os.O_RDWR | os.O_CREAT
         handle = _open(path, flags | _FLAGS_ALWAYS, self._spares)
         try:
@@ -237,6 +251,7 @@ class RealFiles:
         return handle
 
     def space(self, path: str) -> tuple[int, int]:
+        """Return the free and the total bytes of the file system of `path`; (0, 0) if the system doesn't say."""
         try:
             usage = shutil.disk_usage(path)
         except OSError:
@@ -244,6 +259,7 @@ class RealFiles:
         return usage.free, usage.total
 
     def filesystem(self, path: str) -> str:
+        """Return the type of the mount that holds `path`; "unknown" without a table of mounts."""
         try:
             with open("/proc/self/mounts", encoding="utf-8", errors="replace") as mounts:
                 rows = [line.split() for line in mounts]

@@ -267,6 +267,7 @@ class Flusher:
         self._first_answer = self._loop.call_later(_ANSWER_SECONDS, self._on_no_answer)
 
     def _on_no_answer(self) -> None:
+        """Give up a helper process whose first answer has not come in time."""
         self._give_up_helper(f"gave no answer in {_ANSWER_SECONDS:.0f} s")
 
     def _on_readable(self) -> None:

@@ -127,14 +127,17 @@ class MemoryFiles:
         self._next_handle = 1
 
     def make_directory(self, path: str) -> None:
+        """Note that the directory exists."""
         self._directories.add(path)
 
     def list(self, path: str) -> list[str]:
+        """Return the names in a directory, sorted."""
         if path not in self._directories:
             raise _no_such(path)
         return sorted(name.removeprefix(f"{path}/") for name in self._files if name.rpartition("/")[0] == path)
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
+        """Open or create a file, and return a new handle."""
         if mode == "create":
             if path in self._files:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
@@ -147,48 +150,61 @@ class MemoryFiles:
         return handle
 
     def close(self, handle: int) -> None:
+        """Forget the handle; the file stays."""
         del self._handles[handle]
 
     def size(self, handle: int) -> int:
+        """Return the file's length in bytes."""
         return len(self._handles[handle])
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
+        """Return `size` bytes at `offset`, and fewer only where the file ends."""
         return bytes(self._handles[handle][offset : offset + size])
 
-    def forget_cached(self, handle: int) -> None: ...
+    def forget_cached(self, handle: int) -> None:
+        """Do nothing: memory has no cache."""
 
     def pwritev(self, handle: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
+        """Write all buffers at `offset`; a gap before it is filled with zeros."""
         content, data = self._handles[handle], b"".join(buffers)
         if offset > len(content):
             content.extend(bytes(offset - len(content)))
         content[offset : offset + len(data)] = data
 
     def allocate(self, handle: int, size: int) -> None:
+        """Extend the file with zeros to at least `size` bytes."""
         content = self._handles[handle]
         content.extend(bytes(max(0, size - len(content))))
 
-    def sync(self, handle: int) -> None: ...
+    def sync(self, handle: int) -> None:
+        """Do nothing: bytes count as durable when they are written."""
 
     def rename(self, source: str, target: str) -> None:
+        """Give a file another name, replacing a file that had it."""
         if source not in self._files:
             raise _no_such(source)
         self._files[target] = self._files.pop(source)
 
     def unlink(self, path: str) -> None:
+        """Remove a file. Raises FileNotFoundError if there is none."""
         if self._files.pop(path, None) is None:
             raise _no_such(path)
 
-    def sync_directory(self, path: str) -> None: ...
+    def sync_directory(self, path: str) -> None:
+        """Do nothing: names count as durable when they are made."""
 
     def lock(self, path: str, owner: bytes | None) -> int:
+        """Return a handle of the lock file. No other process can reach it, so none is kept out."""
         if owner is not None:
             self._files.setdefault(path, bytearray(owner))
         return self.open(path, "write")
 
     def space(self, path: str) -> tuple[int, int]:
+        """Return (0, 0): free and total bytes are unknown."""
         return 0, 0
 
     def filesystem(self, path: str) -> str:
+        """Return "memory" as the type of the file system."""
         return "memory"
 
 

@@ -56,7 +56,7 @@ class PeerTransport(Protocol):
         """Return the peers that can be reached now."""
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Stop listening, and close all connections."""
 
 
 class ClientHandler(Protocol):
@@ -73,10 +73,10 @@ class ClientPort(Protocol):
     """A port that clients connect to."""
 
     async def start(self, handler: ClientHandler) -> None:
-        """Listen."""
+        """Begin to accept connections of clients."""
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send `count` whole reply packets to a client with one write. They are dropped if the client has gone."""
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Stop listening, and close all connections."""

@@ -43,7 +43,7 @@ class MemoryClientPort:
             found.take(packets)
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Stop listening, and close all connections."""
         self._handler = None
         connections, self._connections = self._connections, {}
         for connection in connections.values():

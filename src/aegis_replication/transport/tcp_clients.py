@@ -102,7 +102,7 @@ class TcpClientPort:
         return PortStatistics(connections=len(self.connections), **counts)
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Stop listening, and close all connections."""
         if self._timer is not None:
             self._timer.cancel()
         self.large.stop()
