@@ -74,7 +74,7 @@ test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproj
 	$(LOWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
 	$(LOWEST_VENV)/bin/pytest $(TESTS) --ignore=tests/process -n $(WORKERS) --dist loadgroup
 
-check: install ## lint, format, types, floors, spelling
+check: install ## lint, format, types, layers, spelling
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy

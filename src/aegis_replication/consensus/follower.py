@@ -36,7 +36,7 @@ class Follower(Role):
         "acknowledged",
         "asked",
         "heard_ms",
-        "is_owed",
+        "owes_acknowledgement",
         "round",
         "told_commit",
         "verified",
@@ -55,7 +55,7 @@ class Follower(Role):
         # Highest `matched` told to this term's leader.
         self.acknowledged: LogIndex = 0
         # Whether there is more to acknowledge once it is durable.
-        self.is_owed = False
+        self.owes_acknowledgement = False
         # Reads that wait for this term's leader: by the number of the question, the read's ticket and when the question
         # was sent first and last.
         self.asked: dict[int, tuple[int, float, float]] = {}
@@ -82,8 +82,8 @@ class Follower(Role):
         is_new_round = message.round > self.round
         if is_new_round:
             self.round = message.round
-        is_met = log.matches(message.previous)
-        has_room = not state.is_full or (state.reserve_room(entries) if is_met else not self.verified)
+        has_previous = log.matches(message.previous)
+        has_room = not state.is_full or (state.reserve_room(entries) if has_previous else not self.verified)
         if entries and (state.state_damage or not has_room):
             # There is no room: these entries and those behind them are answered with contact alone. The leader tries
             # again after a while. If it were told where the logs meet, it would try at once, for as long as this disk
@@ -93,7 +93,7 @@ class Follower(Role):
             self.told_commit = max(self.told_commit, message.commit)
             self._acknowledge(source)
             return
-        if not is_met:
+        if not has_previous:
             self._refuse(source, message.previous)
             return
         if not state.origin and message.previous.index:
@@ -110,16 +110,16 @@ class Follower(Role):
         if message.commit > log.committed:
             self.told_commit = message.commit
             log.commit_to(min(message.commit, self.verified))
-        self.is_owed = log.durable < self.verified
+        self.owes_acknowledgement = log.durable < self.verified
         if not entries or is_new_round or state.is_writing or log.durable >= verified:
             self._acknowledge(source)
 
     def on_persisted(self) -> None:
         """Acknowledge what has become durable since the last acknowledgement."""
-        if not self.is_owed:
+        if not self.owes_acknowledgement:
             return
         log = self.state.log
-        self.is_owed = log.durable < self.verified
+        self.owes_acknowledgement = log.durable < self.verified
         if self.state.leader is not None and min(self.verified, log.durable) > self.acknowledged:
             self._acknowledge(self.state.leader)
 
@@ -295,7 +295,7 @@ class Follower(Role):
                 lost = self._drop_reads()
                 state.leader = None
                 state.note_change(why + lost)
-                self.is_owed = False
+                self.owes_acknowledgement = False
             return None
         if state.is_full and not self._has_stood_back:
             self._has_stood_back = True

@@ -43,7 +43,7 @@ class Leader(Role):
         "_heartbeats_ms",
         "_is_heartbeat_due",
         "_is_refused",
-        "_is_step_due",
+        "_is_member_step_due",
         "_succession",
         "contact",
         "first_own",
@@ -69,7 +69,7 @@ class Leader(Role):
         # When the last two heartbeats were due and this node was awake to see it, the older one first.
         self._heartbeats_ms = (state.now_ms, state.now_ms)
         # Whether a configuration was committed, or a heartbeat has passed: then another configuration may be due.
-        self._is_step_due = False
+        self._is_member_step_due = False
         # Whether a peer gives this leader no connection. Then a majority must be heard, whatever `check_quorum` says.
         self._is_refused = False
 
@@ -240,7 +240,7 @@ class Leader(Role):
         if index > state.log.committed and state.log.term_at(index) == state.term:
             is_first = state.log.committed < self.first_own
             if is_first or state.log.committed < state.configurations.index <= index:
-                self._is_step_due = True
+                self._is_member_step_due = True
             state.log.commit_to(index)
 
     @property
@@ -260,7 +260,7 @@ class Leader(Role):
     def before_output(self) -> Transition | None:
         """Send what this turn has brought: new entries, a round for the reads that wait, a heartbeat that is due."""
         contact = self.contact
-        if self._is_step_due and (transition := self._take_step()) is not None:
+        if self._is_member_step_due and (transition := self._take_member_step()) is not None:
             return transition
         is_heartbeat_due = self._is_heartbeat_due
         is_round_due = contact.begin_round_if_needed(is_heartbeat_due=is_heartbeat_due)
@@ -274,9 +274,9 @@ class Leader(Role):
             self._send_handover(self.handover)
         return None
 
-    def _take_step(self) -> Transition | None:
+    def _take_member_step(self) -> Transition | None:
         """Append the configuration that is due by itself, or stop leading if this node is no voter any more."""
-        self._is_step_due = False
+        self._is_member_step_due = False
         state = self.state
         if self.handover is not None:
             return None
@@ -301,7 +301,7 @@ class Leader(Role):
                 return to_follower(None, "is no voter any more")
             self._succession.on_declined(self.handover.target)
             self.handover = None
-        self._is_step_due = True
+        self._is_member_step_due = True
         self.deadline_ms = state.now_ms + state.config.heartbeat_interval_ms
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
         self._is_heartbeat_due = True

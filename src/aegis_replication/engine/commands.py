@@ -116,6 +116,7 @@ class Commands:
             commands, callers = intake.next_batch()
             payload = self._machine.join(commands)
             size_bytes += len(payload)
+            # A stamp holds milliseconds above a counter of 16 bits (`Entry.stamp`).
             time_ms = self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16))
             entry = self._raft.propose(Kind.COMMANDS, payload, count=len(commands), stamp=time_ms << 16)
             self._waiting[entry.index] = _Waiting(entry.term, callers, now_ms)

@@ -38,10 +38,11 @@ def reply_results(callers: Sequence[Caller], results: Sequence[Any], replies: li
     """
     pack, encode = wire.REPLY_HEAD.pack, _encode
     kind, ok = wire.REPLY, wire.OK
+    head_bytes = wire.REPLY_HEAD.size - wire.LENGTH.size  # a packet's length doesn't count itself
     assert len(callers) == len(results), f"{len(results)} results for {len(callers)} commands"
     for (connection, request), result in zip(callers, results, strict=True):
         if type(result) is Failure:
             replies.append((connection, wire.encode_reply(request, result.status, encode(result.detail))))
             continue
         body = encode(result)
-        replies.append((connection, pack(10 + len(body), kind, request, ok) + body))
+        replies.append((connection, pack(head_bytes + len(body), kind, request, ok) + body))

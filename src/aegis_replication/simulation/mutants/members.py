@@ -58,7 +58,7 @@ def _leave_at_once(next_step: Any, membership: Membership) -> Configuration | No
 
 def _append_and_step(append: Any, leader: Leader, configuration: Configuration) -> Any:
     entry = append(leader, configuration)
-    leader._is_step_due = True
+    leader._is_member_step_due = True
     return entry
 
 
@@ -71,7 +71,7 @@ def _count_learners(commit: Any, leader: Leader) -> None:
     held = sorted([leader.replication.matches.get(node, 0) for node in configuration.members], reverse=True)
     index = held[len(configuration.voters) // 2]
     if index > leader.state.log.committed and leader.state.log.term_at(index) == leader.state.term:
-        leader._is_step_due = True
+        leader._is_member_step_due = True
         leader.state.log.commit_to(index)
 
 
@@ -92,7 +92,7 @@ def _count_oneself(commit: Any, leader: Leader) -> None:
     held = sorted([leader.replication.matches.get(voter, 0) for voter in voters], reverse=True)
     index = held[len(configuration.voters) // 2]
     if index > state.log.committed and state.log.term_at(index) == state.term:
-        leader._is_step_due = True
+        leader._is_member_step_due = True
         state.log.commit_to(index)
 
 
@@ -218,7 +218,7 @@ MEMBERS = (
     Mutant(
         "removed_leader_stays",
         "a leader whose removal is committed goes on leading",
-        (around(Leader, "_take_step", _stay),),
+        (around(Leader, "_take_member_step", _stay),),
     ),
     Mutant(
         "refusal_not_heard",
