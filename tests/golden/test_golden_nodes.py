@@ -1,0 +1,26 @@
+"""Nodes start from the directories of an earlier program, with their snapshots and the commands behind them."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from make_nodes import WRITES, Seats
+
+import aegis_replication as aegis
+
+
+@pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz"])
+async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str, tmp_path: Path) -> None:
+    with tarfile.open(Path(__file__).with_name(name)) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # there since Python 3.11.4
+        archive.extractall(tmp_path)
+
+    async with aegis.open(tmp_path / "keys") as db:
+        found = [(item.key, item.value, item.version) async for item in db.scan()]
+        version = await db.put("one", "more")
+    async with aegis.open(tmp_path / "seats", state_machine=Seats) as db:
+        counts = await db.machine(Seats).book("guest 0", 2)
+
+    assert found == [(b"key/%02d" % number, b"value %d" % number, number + 1) for number in range(WRITES)]
+    assert version == WRITES + 1
+    assert counts == [WRITES, WRITES + 2]
