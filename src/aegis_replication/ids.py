@@ -12,8 +12,14 @@ NodeId: TypeAlias = str
 GroupId: TypeAlias = int
 """The number of a Raft group, whose replicas share one log. An unsigned 32-bit number."""
 
+CATALOG_GROUP: GroupId = 0
+"""The group that replicates the catalog of a sharded cluster, to every node."""
+
 DATA_GROUP: GroupId = 1
-"""The group of user data; 0 is reserved for the cluster's own catalog."""
+"""The only group of a cluster without shards."""
+
+FIRST_SHARD: GroupId = 2
+"""The lowest id of a shard. Ids from 2**31 on are reserved for groups that belong to a single node."""
 
 Term: TypeAlias = int
 LogIndex: TypeAlias = int

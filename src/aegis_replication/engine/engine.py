@@ -4,6 +4,7 @@ It finds the replica that an event is for, and knows what all groups of the node
 """
 
 from collections.abc import Callable, Mapping
+from math import inf
 from random import Random
 from typing import Any
 
@@ -47,12 +48,14 @@ class ReplicationEngine:
         "_dirty",
         "_effects",
         "_handlers",
+        "_others_due_ms",
         "_own_introduction",
         "_told",
         "_wall_clock",
         "addresses",
         "founding",
         "has_log",
+        "home",
         "node",
         "now_ms",
         "origin",
@@ -83,10 +86,14 @@ class ReplicationEngine:
             )
             for group, spec in sorted(groups.items())
         }
+        # The replica of the group that says who belongs to the cluster: the one with the lowest id.
+        self.home = self.replicas[min(groups)]
+        # No replica but `home` is due before this time. The others are told the time when they have something to do.
+        self._others_due_ms = now_ms if len(groups) > 1 else inf
         # Whether some log holds more than its first entry, which every founder makes for itself. Peers are told so.
         self.has_log = any(replica.raft.log.last_index > 1 for replica in self.replicas.values())
-        # The cluster that this node's data is from, as the first group says; 0: not known yet. Once known, it stays.
-        self.origin = self._origin
+        # The cluster that this node's data is from, as the home group says; 0: not known yet. Once known, it stays.
+        self.origin = self.home.raft.origin
         # What this node said of itself when it started; the same in all groups.
         self._own_introduction = next(iter(groups.values())).introduction
         # The peers and the introduction that the host was told last.
@@ -117,7 +124,7 @@ class ReplicationEngine:
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min([replica.deadline_ms for replica in self.replicas.values()])
+        return min(self.home.deadline_ms, self._others_due_ms)
 
     def handle(self, event: Event) -> None:
         """Take one event. `take_effects` returns what follows from it."""
@@ -132,26 +139,21 @@ class ReplicationEngine:
         dirty = self._dirty
         if dirty:
             self._dirty = {}
-            has_new_members = False
             for group, replica in dirty.items():
                 if replica.collect(effects):
                     self._dirty[group] = replica
-                if replica.has_new_members:
-                    has_new_members = True
+                if replica is not self.home:
+                    self._others_due_ms = min(self._others_due_ms, replica.deadline_ms)
+            has_new_members = self.home.has_new_members
             if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
                 self._end_founding()
                 has_new_members = True
-            if not self.origin and (origin := self._origin):
+            if not self.origin and (origin := self.home.raft.origin):
                 self.origin = origin
                 has_new_members = True
             if has_new_members:
                 self._tell_peers(effects)
         return effects
-
-    @property
-    def _origin(self) -> int:
-        """The cluster that the data of the first group is from; 0: not known yet."""
-        return next(iter(self.replicas.values())).raft.origin
 
     def settle_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
@@ -174,8 +176,7 @@ class ReplicationEngine:
 
     def _tell_peers(self, effects: Effects) -> None:
         """Tell the host who the peers are if they, or what this node says to them, have changed."""
-        for replica in self.replicas.values():
-            replica.has_new_members = False
+        self.home.has_new_members = False
         peers, introduction = self.peers, self.introduction
         # An introduction names the newest configuration, so that peers that were away learn of it.
         if (peers, introduction) != self._told:
@@ -186,11 +187,7 @@ class ReplicationEngine:
     @property
     def peers(self) -> dict[NodeId, str]:
         """The nodes that this one speaks with, and their addresses; "" where that isn't known."""
-        peers: dict[NodeId, str] = {}
-        for replica in self.replicas.values():
-            for node, address in replica.raft.peers.items():
-                peers[node] = address or peers.get(node, "")
-        return peers
+        return self.home.raft.peers
 
     @property
     def has_more(self) -> bool:
@@ -198,7 +195,7 @@ class ReplicationEngine:
         return bool(self._dirty)
 
     def peer_refusal(self, node: NodeId, introduction: Introduction) -> str:
-        """Return why this node refuses `node`, by its data or by the members of a group; "" if it doesn't.
+        """Return why this node refuses `node`, by its data or by the members of its home group; "" if it doesn't.
 
         Asked at every handshake, before anything else is taken from `node`.
         """
@@ -209,22 +206,18 @@ class ReplicationEngine:
                 "before a recovery. See which of them holds what you need (`aegis kv list` at each), copy the directory"
                 " of the other, and start that one with an empty directory"
             )
-        for replica in self.replicas.values():
-            if reason := replica.raft.configurations.member_refusal(node, introduction):
-                return reason
-        return ""
+        return self.home.raft.configurations.member_refusal(node, introduction)
 
     def note_refusal(self, node: NodeId, reason: str) -> None:
         """Remember for operators what `peer_refusal` has answered about `node`."""
-        for replica in self.replicas.values():
-            replica.administration.note_refusal(node, reason)
+        self.home.administration.note_refusal(node, reason)
 
     @property
     def introduction(self) -> Introduction:
         """What this node says of itself when it connects now."""
         return msgspec.structs.replace(
             self._own_introduction,
-            configuration=max([replica.raft.configurations.newest for replica in self.replicas.values()]),
+            configuration=self.home.raft.configurations.newest,
             has_log=self.has_log,
             origin=self.origin,
         )
@@ -236,20 +229,41 @@ class ReplicationEngine:
         replica = self.replicas.get(group)
         if replica is None:
             self.strays += 1
-        else:
+        elif group not in self._dirty:
             self._dirty[group] = replica
+            if replica is not self.home:
+                replica.tick(self.now_ms, self._wall_clock.ms)
         return replica
 
+    def _all_replicas(self) -> list[Replica]:
+        """Return all replicas for an event that concerns each of them, and have `take_effects` look at them."""
+        return [replica for group in self.replicas if (replica := self._replica(group))]
+
     def _on_ticked(self, event: Ticked) -> None:
-        """Tell all replicas what time it is."""
+        """Tell the time to the home replica, and to the others that are due or have more to do."""
         self.now_ms = event.now_ms
         if leapt := self._wall_clock.tick(event.now_ms, event.wall_ms):
             self._effects.news.append(leapt)
+        home, dirty, now_ms = self.home, self._dirty, event.now_ms
+        if now_ms >= home.deadline_ms:
+            dirty[home.group] = home
+        home.tick(now_ms, self._wall_clock.ms)
+        if now_ms >= self._others_due_ms:
+            self._find_due(now_ms)
+        for replica in dirty.values():
+            if replica is not home:
+                replica.tick(now_ms, self._wall_clock.ms)
+
+    def _find_due(self, now_ms: float) -> None:
+        """Have `take_effects` look at the replicas beside home that are due, and note when the next one is."""
+        self._others_due_ms = inf
         for group, replica in self.replicas.items():
-            replica.now_ms, replica.wall_ms = event.now_ms, self._wall_clock.ms
-            if event.now_ms >= replica.deadline_ms:
-                self._dirty[group] = replica
-            replica.raft.tick(event.now_ms)
+            if replica is not self.home:
+                deadline_ms = replica.deadline_ms
+                if now_ms >= deadline_ms:
+                    self._dirty[group] = replica
+                elif deadline_ms < self._others_due_ms:
+                    self._others_due_ms = deadline_ms
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
@@ -274,9 +288,8 @@ class ReplicationEngine:
 
     def _on_peer_disconnected(self, event: PeerDisconnected) -> None:
         """Tell all replicas that a peer is gone."""
-        for group, replica in self.replicas.items():
+        for replica in self._all_replicas():
             replica.raft.on_peer_disconnected(event.peer)
-            self._dirty[group] = replica
 
     def _on_peer_refused(self, event: PeerRefused) -> None:
         """Note who refuses this node, and whether this node refuses that peer too."""
@@ -294,16 +307,14 @@ class ReplicationEngine:
             self.founding.note_log(event.peer, event.introduction.has_log)
         if event.introduction.client_address:
             self.addresses[event.peer] = event.introduction.client_address
-        for group, replica in self.replicas.items():
+        for replica in self._all_replicas():
             replica.on_introduction(event.peer, event.introduction)
             replica.compare_python(event.peer, event.introduction.python, self._effects)
-            self._dirty[group] = replica
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
         """Hand over all groups that this node leads."""
-        for group, replica in self.replicas.items():
+        for replica in self._all_replicas():
             replica.hand_over()
-            self._dirty[group] = replica
 
     def _on_room_changed(self, event: RoomChanged) -> None:
         """Tell all replicas whether the disk is full. They share what room is left."""
@@ -311,9 +322,8 @@ class ReplicationEngine:
         if is_full != any(replica.full for replica in self.replicas.values()):
             self._effects.news.append(DiskFilled(event.why) if is_full else DiskHasRoom())
         share = None if event.room_bytes is None else event.room_bytes // len(self.replicas)
-        for group, replica in self.replicas.items():
+        for replica in self._all_replicas():
             replica.on_room_changed(share, event.why, self._effects)
-            self._dirty[group] = replica
 
     def _on_snapshot_saved(self, event: SnapshotSaved) -> None:
         """Tell a replica that its snapshot is on disk."""

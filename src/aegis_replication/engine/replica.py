@@ -170,6 +170,11 @@ class Replica:
 
     # --- events ---
 
+    def tick(self, now_ms: float, wall_ms: int) -> None:
+        """Note the time of this turn, before its other events, and have Raft do what is due."""
+        self.now_ms, self.wall_ms = now_ms, wall_ms
+        self.raft.tick(now_ms)
+
     def on_request(self, event: Requested, effects: Effects) -> None:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
         caller = (event.connection, event.number)
