@@ -4,6 +4,6 @@ Plain values and functions, without network, clock or disk. docs/shard.md shows 
 """
 
 from aegis_replication.shard.map import Route, Shard, ShardMap, Strategy
-from aegis_replication.shard.planning import Move, NodeState, place, plan
+from aegis_replication.shard.planning import Move, NodeState, Site, place, plan
 
-__all__ = ["Move", "NodeState", "Route", "Shard", "ShardMap", "Strategy", "place", "plan"]
+__all__ = ["Move", "NodeState", "Route", "Shard", "ShardMap", "Site", "Strategy", "place", "plan"]

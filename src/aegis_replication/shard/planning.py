@@ -4,7 +4,8 @@ A plan depends on nothing but its arguments. Carried out to its end, it leaves n
 """
 
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import combinations
 from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
@@ -19,6 +20,25 @@ NodeState: TypeAlias = Literal["up", "draining", "leaving", "lost"]
 """"draining": leads nothing, and keeps its replicas. "leaving" and "lost": its replicas are to be elsewhere."""
 
 _STATES: Final[tuple[str, ...]] = get_args(NodeState)
+
+HOLDING: Final = ("up", "draining")
+"""The states of nodes that hold replicas."""
+
+
+class Site(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """Where a node stands. Nodes on one host, or in one zone, may fail together."""
+
+    host: str = ""  # "": a host of its own
+    zone: str = ""  # all nodes without one count as one zone
+
+
+def crowding(voters: Iterable[NodeId], sites: Mapping[NodeId, Site]) -> tuple[int, int]:
+    """Return how many pairs of `voters` share a host, and how many share a zone. Less is safer."""
+    hosts = zones = 0
+    for one, other in combinations([sites.get(node) or Site() for node in voters], 2):
+        hosts += one.host == other.host != ""
+        zones += one.zone == other.zone
+    return hosts, zones
 
 
 class Move(msgspec.Struct, frozen=True, gc=False):
@@ -54,12 +74,23 @@ def place(
     return ShardMap(strategy, shards)
 
 
-def plan(shards: Iterable[Shard], nodes: Mapping[NodeId, NodeState], *, factor: int = 3) -> list[Move]:
+def plan(
+    shards: Iterable[Shard],
+    nodes: Mapping[NodeId, NodeState],
+    *,
+    factor: int = 3,
+    sites: Mapping[NodeId, Site] | None = None,
+    balance: bool = True,
+    avoid: Collection[NodeId] = (),
+) -> list[Move]:
     """Return the moves after which each shard has `factor` replicas, and nodes hold and lead as many as each other.
 
     Surplus replicas are dropped first. Then come missing ones, nodes that are lost or leave, balance, and leaders. A
     move drops, adds or exchanges one replica, or names another leader, so that a shard never loses its majority. Carry
     them out in order, one at a time for each shard, and plan again when nodes have changed.
+
+    With `sites`, the replicas of a shard are spread over hosts, then over zones; that counts for more than balance.
+    Without `balance`, nothing moves for balance alone. A node in `avoid` gets a replica only if no other node can.
 
     Raises InvalidArgument when there are fewer nodes than `factor` that may hold replicas, and for an unknown state.
     """
@@ -68,13 +99,17 @@ def plan(shards: Iterable[Shard], nodes: Mapping[NodeId, NodeState], *, factor: 
     for node, state in nodes.items():
         if state not in _STATES:
             raise InvalidArgument(f"state {state!r} of node {node!r}: give one of {', '.join(map(repr, _STATES))}")
-    plan = _Plan(shards, nodes)
+    plan = _Plan(shards, nodes, sites or {}, frozenset(several("avoid", avoid)))
     _check_factor(factor, len(plan.holds))
     plan.drop_surplus(factor)
     plan.add_missing(factor)
     plan.empty_leaving()
-    plan.balance_replicas()
-    plan.balance_leaders()
+    plan.spread()
+    if balance:
+        plan.balance_replicas()
+    plan.relieve_leaders()
+    if balance:
+        plan.balance_leaders()
     return plan.moves
 
 
@@ -93,12 +128,21 @@ def _check_factor(factor: int, count: int) -> None:
 class _Plan:
     """The voters of all shards as they are after the moves so far."""
 
-    def __init__(self, shards: Iterable[Shard], nodes: Mapping[NodeId, NodeState]) -> None:
+    def __init__(
+        self,
+        shards: Iterable[Shard],
+        nodes: Mapping[NodeId, NodeState],
+        sites: Mapping[NodeId, Site],
+        avoid: frozenset[NodeId],
+    ) -> None:
         self.voters = {shard.id: shard.voters for shard in sorted(shards, key=lambda shard: shard.id)}
-        self.nodes = nodes
+        self.first_voters = dict(self.voters)
+        self.nodes, self.sites, self.avoid = nodes, sites, avoid
+        # By shard: the position in `moves` of the last move that copies it, and the node that gets the copy.
+        self.copied: dict[GroupId, tuple[int, NodeId]] = {}
         self.moves: list[Move] = []
         # How many replicas each node holds that may take more.
-        self.holds = Counter({node: 0 for node in sorted(nodes) if nodes[node] in ("up", "draining")})
+        self.holds = Counter({node: 0 for node in sorted(nodes) if nodes[node] in HOLDING})
         for voters in self.voters.values():
             for node in voters:
                 if node in self.holds:
@@ -117,7 +161,7 @@ class _Plan:
         """Give a replica more to each shard that has too few, as often as it takes."""
         for shard in self.voters:
             while len(self.voters[shard]) < factor:
-                self._move(shard, (*self.voters[shard], self._emptiest(shard)), "has too few replicas")
+                self._move(shard, (*self.voters[shard], self._best_place(shard)), "has too few replicas")
 
     def empty_leaving(self) -> None:
         """Exchange the replicas on nodes that are lost or leave, the lost ones first."""
@@ -125,26 +169,74 @@ class _Plan:
             for shard in self.voters:
                 for node in self.voters[shard]:
                     if self.nodes.get(node, "lost") == state:
-                        self._exchange(shard, node, self._emptiest(shard), f"{node} is {state}")
+                        self._exchange(shard, node, self._best_place(shard, node), f"{node} is {state}")
+
+    def spread(self) -> None:
+        """Exchange replicas that share a host or a zone, as long as other nodes share less."""
+        free = [node for node in self.holds if node not in self.avoid]
+        if len({self.sites.get(node) or Site() for node in self.holds}) == 1:
+            return
+        has_zones = len({site.zone for site in self.sites.values()}) > 1
+        for shard in self.voters:
+            while (now := crowding(voters := self.voters[shard], self.sites))[0] or (has_zones and now[1]):
+                exchanges = [
+                    (self._crowding(shard, old, new), self.holds[new] - self.holds[old], old, new)
+                    for old in voters
+                    for new in free
+                    if new not in voters
+                ]
+                then, _, old, new = min(exchanges, default=(now, 0, "", ""))
+                if then >= now:
+                    break
+                self._exchange(shard, old, new, f"{old} shares its host or zone with another replica")
 
     def balance_replicas(self) -> None:
-        """Move replicas from the fullest node to the emptiest, until they differ by one at most."""
-        while True:
-            emptiest = min(self.holds, key=lambda node: (self.holds[node], node))
-            fullest = max(self.holds, key=lambda node: (self.holds[node], node))
-            if self.holds[fullest] - self.holds[emptiest] <= 1:
-                return
-            movable = [shard for shard, each in self.voters.items() if fullest in each and emptiest not in each]
-            # One that is led elsewhere: its leader goes on undisturbed.
-            shard = min(movable, key=lambda shard: (self.voters[shard][0] == fullest, shard))
-            self._exchange(shard, fullest, emptiest, f"{emptiest} holds fewer replicas than {fullest}")
+        """Move replicas from full nodes to empty ones, until they differ by one at most where the spread allows."""
+        while found := self._find_imbalance():
+            shard, full, empty = found
+            position, copied_to = self.copied.get(shard, (0, ""))
+            if copied_to == full and empty not in self.first_voters[shard]:
+                # Send the planned copy there at once, instead of copying twice.
+                self._exchange(shard, full, empty, self.moves[position].why)
+                self.moves[position] = self.moves[-1]
+                del self.moves[-1]
+                self.copied[shard] = position, empty
+            else:
+                self._exchange(shard, full, empty, f"{empty} holds fewer replicas than {full}")
+
+    def _find_imbalance(self) -> tuple[GroupId, NodeId, NodeId] | None:
+        """Return a shard, a node that holds it, and one with at least two replicas less that could take it."""
+        order = sorted(self.holds, key=lambda node: (self.holds[node], node))
+        for full in reversed(order):
+            for empty in order:
+                if self.holds[full] - self.holds[empty] <= 1:
+                    break
+                if empty in self.avoid:
+                    continue
+                # Best is a copy that isn't made yet, then a shard that is led elsewhere: its leader isn't disturbed.
+                movable = sorted(
+                    (full in self.first_voters[shard], voters[0] == full, shard)
+                    for shard, voters in self.voters.items()
+                    if full in voters and empty not in voters
+                )
+                for _, _, shard in movable:
+                    if self._crowding(shard, full, empty) <= crowding(self.voters[shard], self.sites):
+                        return shard, full, empty
+        return None
+
+    def relieve_leaders(self) -> None:
+        """Name other leaders for the shards whose wanted leader isn't up."""
+        leads = Counter(voters[0] for voters in self.voters.values())
+        for shard, voters in self.voters.items():
+            able = [node for node in voters if self.nodes.get(node) == "up"]
+            if able and voters[0] not in able:
+                leader = min(able, key=lambda node: (node in self.avoid, leads[node]))
+                leads[leader] += 1
+                self._lead(shard, leader, f"{voters[0]} is {self.nodes.get(voters[0], 'lost')}")
 
     def balance_leaders(self) -> None:
         """Name other leaders, until no two nodes that may lead differ by more than one where that can be."""
         able = {node for node in self.holds if self.nodes[node] == "up"}
-        for shard, voters in self.voters.items():
-            if voters[0] not in able and (others := [node for node in voters if node in able]):
-                self._lead(shard, others[0], f"{voters[0]} is {self.nodes.get(voters[0], 'lost')}")
         while chain := self._chain_of_leaders(able):
             for shard, node in chain:
                 self._lead(shard, node, f"{self.voters[shard][0]} leads more shards")
@@ -179,9 +271,14 @@ class _Plan:
 
     # --- one move ---
 
-    def _emptiest(self, shard: GroupId) -> NodeId:
+    def _crowding(self, shard: GroupId, old: NodeId | None, new: NodeId) -> tuple[int, int]:
+        """Return the crowding of a shard with `new` in the place of `old`."""
+        return crowding([new, *(node for node in self.voters[shard] if node != old)], self.sites)
+
+    def _best_place(self, shard: GroupId, old: NodeId | None = None) -> NodeId:
+        """Return the node for another replica, in the place of `old` if given: the best spread, then the emptiest."""
         free = [node for node in self.holds if node not in self.voters[shard]]
-        return min(free, key=lambda node: (self.holds[node], node))
+        return min(free, key=lambda new: (new in self.avoid, self._crowding(shard, old, new), self.holds[new], new))
 
     def _exchange(self, shard: GroupId, old: NodeId, new: NodeId, why: str) -> None:
         if old in self.holds:
@@ -191,6 +288,7 @@ class _Plan:
     def _move(self, shard: GroupId, voters: Sequence[NodeId], why: str) -> None:
         (added,) = set(voters) - set(self.voters[shard])
         self.holds[added] += 1
+        self.copied[shard] = len(self.moves), added
         self._name(shard, tuple(voters), why)
 
     def _lead(self, shard: GroupId, leader: NodeId, why: str) -> None:
