@@ -5,7 +5,7 @@ A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind a
 
 from collections.abc import Callable
 from struct import Struct as Layout
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -31,9 +31,13 @@ from aegis_replication.consensus.messages import (
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
+from aegis_replication.shard.reports import Report
 
 PROTOCOL_LOWEST: Final = 1
-PROTOCOL_HIGHEST: Final = 1
+PROTOCOL_SHARDED: Final = 2  # the lowest that nodes of a sharded cluster speak, so that older programs stop at once
+PROTOCOL_HIGHEST: Final = 2
+
+PeerMessage: TypeAlias = Message | Report
 
 MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
 LENGTH: Final = Layout("<I")
@@ -42,11 +46,12 @@ HELLO_BYTES_MAX: Final = 4096
 # Kinds of packets: 0 to 15 and 48 to 63 of peers, 16 to 31 clients' requests, 32 to 47 replies, 255 the handshake.
 REQUEST_VOTE, VOTE_REPLY, APPEND, APPEND_REPLY, INSTALL_SNAPSHOT, SNAPSHOT_REPLY, TIMEOUT_NOW = range(1, 8)
 READ_INDEX, READ_INDEX_REPLY, ENTRIES_WANTED, ENTRY_FOUND, ENTRIES_LACKED = range(8, 13)
+NODE_MESSAGE: Final = 13  # between nodes, not replicas: an array that begins with a tag
 ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the other one answers with one
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
-COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP = range(16, 23)
-REQUEST_KINDS: Final = frozenset((COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP))  # a PING is answered by the port
+COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP, ROUTES, MANAGE = range(16, 25)
+REQUEST_KINDS: Final = frozenset((COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE))  # ports answer a PING
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 HELLO: Final = 255
@@ -106,6 +111,8 @@ class Hello(msgspec.Struct, frozen=True):
     refusal_code: int = REFUSED_UNTOLD  # one of the codes above, with `refusal`
     commands: bytes = b""
     python: str = ""
+    is_sharded: bool = False
+    sharding: str = ""
 
 
 _HELLO_ENCODER = msgspec.msgpack.Encoder()
@@ -139,7 +146,7 @@ def own_hello(cluster: str, node: NodeId, introduction: Introduction, limits: Li
     """Return the handshake in which a node says `introduction` of itself."""
     return Hello(
         "peer",
-        PROTOCOL_LOWEST,
+        PROTOCOL_SHARDED if introduction.is_sharded else PROTOCOL_LOWEST,
         PROTOCOL_HIGHEST,
         cluster=cluster,
         node=node,
@@ -246,15 +253,16 @@ _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
     EntriesLacked: _small_encoder(ENTRIES_LACKED),
     StateWanted: _small_encoder(STATE_WANTED),
     StateDigest: _small_encoder(STATE_DIGEST),
+    Report: _small_encoder(NODE_MESSAGE),
 }
 
 
-def encode_message(group: GroupId, message: Message) -> bytes:
+def encode_message(group: GroupId, message: PeerMessage) -> bytes:
     """Return a peer's message as a whole packet, its length first."""
     return _ENCODERS[type(message)](group, message)
 
 
-def is_bulk(message: Message) -> bool:
+def is_bulk(message: PeerMessage) -> bool:
     """Return whether others may overtake this message on its way: so heartbeats, votes and replies overtake entries."""
     if type(message) is AppendEntries:
         return bool(message.entries)
@@ -332,13 +340,14 @@ _DECODERS: dict[int, Callable[[bytes], tuple[GroupId, Message]]] = {
     ENTRIES_LACKED: _small_decoder(EntriesLacked),
     STATE_WANTED: _small_decoder(StateWanted),
     STATE_DIGEST: _small_decoder(StateDigest),
+    NODE_MESSAGE: _small_decoder(Report),
 }
 
 MESSAGE_KINDS: Final = frozenset(_DECODERS)
 """The kinds of packets that hold a peer's message."""
 
 
-def decode_message(kind: int, body: bytes) -> tuple[GroupId, Message]:
+def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
     """Return the group and the message of a peer's packet, given without length and kind.
 
     Raises ProtocolError for whatever isn't one, and no other error.
@@ -359,6 +368,7 @@ def decode_message(kind: int, body: bytes) -> tuple[GroupId, Message]:
 REQUEST_HEAD: Final = Layout("<BIQ")  # kind, group, request number: what follows the length
 REQUEST_START: Final = Layout("<IBIQ")  # the same behind the length: all that stands before the body
 REPLY_HEAD: Final = Layout("<IBQB")  # length, kind, request number, status
+GENERATION: Final = Layout("<I")  # of the shard, before the body of each COMMAND, QUERY and READ to a shard
 _STALENESS = Layout("<I")  # ms
 ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed state
 
@@ -377,7 +387,8 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     CHANGE_REFUSED,  # [error's name, text]; a change of members or a hand-over that can't be made as asked, or not now
     DISK_FULL,  # text; the leader's disk has no room for more: had no effect
     LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
-) = range(13)
+    MOVED,  # [the shard, if this node knows it]; the shard isn't here, or has another generation: had no effect
+) = range(14)
 
 
 class Request(NamedTuple):

@@ -41,6 +41,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     interventions: tuple[Intervention, ...] = ()  # oldest first; every member knows of them, also those that came later
     format: int = FORMAT_LOWEST  # of the frames that a leader writes behind this entry; only rises
     origin: int = 0  # the first leader's directory: clusters that were begun apart differ in it, whatever their names
+    placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -58,7 +59,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         """The payload of a CONFIGURATION entry; equal configurations give equal bytes on every node."""
-        return _ENCODER.encode(self)
+        # Founders of two versions must make the same first entry, so groups that aren't shards leave `placement` out.
+        return _ENCODER.encode(self if self.placement else msgspec.structs.astuple(self)[:-1])
 
 
 def make_configuration(
@@ -141,9 +143,14 @@ class ConfigurationStack:
         """The entry that holds the configuration in force; NOTHING before any."""
         return self._held[-1][0]
 
-    def may_vote(self, node: NodeId) -> bool:
-        """Whether `node` is a voter by any configuration held: an earlier one may return until the last is applied."""
-        return any(configuration.is_voter(node) for _, configuration in self._held)
+    def may_vote(self, node: NodeId, committed: LogIndex = 0) -> bool:
+        """Whether `node` is a voter by a configuration that is in force, or may return: none before `committed` can."""
+        for at, configuration in reversed(self._held):
+            if configuration.is_voter(node):
+                return True
+            if at.index <= committed:
+                break
+        return False
 
     def uncommitted(self, committed: LogIndex) -> int:
         """How many of those held lie behind entry `committed`."""

@@ -22,3 +22,5 @@ class Introduction(msgspec.Struct, frozen=True, gc=False):
     commands: bytes = b""  # the commands that its program reads, see state_machine.member_programs; b"": not told
     python: str = ""  # the version of Python that it runs on; "": not told
     client_address: str = ""  # where its clients connect; "": nowhere
+    is_sharded: bool = False  # whether its cluster has a catalog and shards
+    sharding: str = ""  # the settings with which it would found shards, see Sharding.describe; "": none

@@ -129,6 +129,23 @@ class Raft(ReplicaView):
         """Note that a peer has said who it is, and that it gives this node no connection."""
         self._role.on_refused()
 
+    # --- input: the catalog, for a shard ---
+
+    def listen_to_all(self) -> None:
+        """Take messages of all connected nodes: while this replica was away, all members may have changed."""
+        self._state.listens_to_all = True
+
+    def on_known_committed(self, entry: EntryId) -> None:
+        """Note that `entry` is committed: follow no leader of an earlier term, and elect nobody who lacks it.
+
+        An empty replica may take the place of one that this node has freed, and members that lag still count on that
+        one. With an entry at which the old replica was no member, the new one breaks none of its promises.
+        """
+        state = self._state
+        state.known_committed = max(state.known_committed, entry)
+        if entry.term > state.term:
+            self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
+
     # --- input: proposals and reads ---
 
     def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:

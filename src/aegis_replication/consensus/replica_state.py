@@ -35,7 +35,9 @@ class ReplicaState(PersistentState):
         "heard_ms",
         "introductions",
         "is_halted",
+        "known_committed",
         "leader",
+        "listens_to_all",
         "preferred",
         "random",
         "repaired",
@@ -78,6 +80,10 @@ class ReplicaState(PersistentState):
         self.introductions: dict[NodeId, Introduction] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
         self.guests: dict[NodeId, EntryId] = {}
+        # Whether another group says who belongs to the cluster, so that no node is a stranger here.
+        self.listens_to_all = False
+        # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
+        self.known_committed = NOTHING
         # What the node of a new directory has to know before it begins a cluster; None: the directory isn't new.
         self.founding: Founding | None = None
         # Messages from peers that made no sense and were dropped.
@@ -118,7 +124,9 @@ class ReplicaState(PersistentState):
         """
         stack = self.configurations
         members = stack.members
-        return bool(members) and node not in members and self.guests.get(node, NOTHING) <= stack.newest
+        if node in members or not members or self.listens_to_all:
+            return False
+        return self.guests.get(node, NOTHING) <= stack.newest
 
     def forget_strangers(self) -> None:
         """Forget what nodes said of themselves that have left: another node may be added under the same name."""

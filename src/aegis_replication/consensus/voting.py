@@ -25,7 +25,8 @@ def may_lead(state: ReplicaState) -> bool:
     holds the entry, and nobody could be elected without it. It doesn't count itself then (thesis §4.2.2).
     """
     is_able = (state.config.priority > 0 or _is_last_resort(state)) and not (state.is_damaged or state.is_halted)
-    return is_able and state.configurations.may_vote(state.node) and _may_elect(state, state.log.last_index)
+    is_voter = state.configurations.may_vote(state.node, state.known_committed.index)
+    return is_able and is_voter and state.log.last >= state.known_committed and _may_elect(state, state.log.last_index)
 
 
 def _is_last_resort(state: ReplicaState) -> bool:
@@ -46,7 +47,7 @@ def _may_elect(state: ReplicaState, last_index: LogIndex) -> bool:
 
 def would_vote(state: ReplicaState, last: EntryId) -> bool:
     """Whether a log that ends in `last` is at least as up-to-date as this one. Terms count before length (§5.4.1)."""
-    return last >= state.log.last and _may_elect(state, last.index)
+    return last >= max(state.log.last, state.known_committed) and _may_elect(state, last.index)
 
 
 def answer_pre_vote(state: ReplicaState, source: NodeId, message: RequestVote, *, is_leader_fresh: bool) -> None:

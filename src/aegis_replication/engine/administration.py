@@ -17,8 +17,8 @@ from aegis_replication.admin import (
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.leader import Leader
 from aegis_replication.consensus.raft import Raft
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid
-from aegis_replication.errors import AegisError, ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid, reply_refused
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.ids import LogIndex, NodeId
 from aegis_replication.log import Entry
 
@@ -66,7 +66,7 @@ class Administration:
         except InvalidArgument as error:
             replies.append(reply_invalid(caller, error))
         except (ChangePending, ChangeRefused) as error:
-            replies.append(_refuse(caller, error))
+            replies.append(reply_refused(caller, error))
 
     def _start(self, request: AdminRequest, caller: Caller, replies: Replies) -> None:
         """Start what an operator asks for, or answer at once if it is so already."""
@@ -97,7 +97,7 @@ class Administration:
                     f"{target} did not take over: {raft.node} goes on leading. See how far {target} lags, and what its "
                     "log says"
                 )
-                replies.append(_refuse(caller, ChangeRefused(text)))
+                replies.append(reply_refused(caller, ChangeRefused(text)))
             self._handovers.clear()
         committed = 0 if raft.configuration.is_joint else raft.log.committed
         waiting, self._changes = self._changes, []
@@ -181,8 +181,3 @@ def _role_of(node: NodeId, configuration: Configuration) -> str:
     if node in configuration.learners and node not in configuration.outgoing:
         return "joining" if node in configuration.promotions else "learner"
     return "leaving"
-
-
-def _refuse(caller: Caller, error: AegisError) -> Reply:
-    """Reply that a change or hand-over was refused."""
-    return reply_error(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))

@@ -6,11 +6,11 @@ from typing import TypeAlias
 import msgspec
 
 from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.consensus.messages import Message
 from aegis_replication.engine.replies import Caller, Reply
 from aegis_replication.events import NodeEvent
 from aegis_replication.ids import GroupId, LogIndex, NodeId
 from aegis_replication.log import LogWrite, SnapshotMeta
+from aegis_replication.wire import PeerMessage
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True):
@@ -48,7 +48,16 @@ class StoreChunk(msgspec.Struct, frozen=True):
     data: bytes
 
 
-SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk
+class DropSnapshots(msgspec.Struct, frozen=True, gc=False):
+    """End all work on the snapshots of a group that has left this node, and delete them durably, unfinished ones too.
+
+    The host answers with SnapshotsDropped. After that it answers no earlier request of the group.
+    """
+
+    group: GroupId
+
+
+SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots
 """What the engine asks of its host about snapshots. The answer is an event."""
 
 
@@ -90,7 +99,7 @@ class Effects(msgspec.Struct):
     writes.
     """
 
-    messages: list[tuple[NodeId, GroupId, Message]]
+    messages: list[tuple[NodeId, GroupId, PeerMessage]]
     writes: list[LogWrite]
     replies: list[Reply]
     snapshot_requests: list[SnapshotRequest]

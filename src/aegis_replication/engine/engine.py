@@ -6,7 +6,7 @@ It finds the replica that an event is for, and knows what all groups of the node
 from collections.abc import Callable, Mapping
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -39,6 +39,9 @@ from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.engine.stamps import SteadyWallClock
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.shard.reports import Report
+
+_ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE)
 
 
 class ReplicationEngine:
@@ -50,6 +53,8 @@ class ReplicationEngine:
         "_handlers",
         "_others_due_ms",
         "_own_introduction",
+        "_pace",
+        "_random",
         "_told",
         "_wall_clock",
         "addresses",
@@ -72,20 +77,9 @@ class ReplicationEngine:
         # Where the clients of each peer connect, as it said last.
         self.addresses: dict[NodeId, str] = {}
         self.founding = _founding(node, groups, now_ms)
-        pace = Pace(min((spec.config.snapshot_bytes_per_second for spec in groups.values()), default=0))
-        self.replicas = {
-            group: Replica(
-                node,
-                group,
-                spec,
-                random=random,
-                now_ms=now_ms,
-                addresses=self.addresses,
-                pace=pace,
-                founding=self.founding,
-            )
-            for group, spec in sorted(groups.items())
-        }
+        self._random = random
+        self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
+        self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
@@ -121,6 +115,19 @@ class ReplicationEngine:
             ChunkStored: self._on_chunk_stored,
         }
 
+    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
+        """Return a new replica of `group` on this node."""
+        return Replica(
+            self.node,
+            group,
+            spec,
+            random=self._random,
+            now_ms=self.now_ms,
+            addresses=self.addresses,
+            pace=self._pace,
+            founding=founding,
+        )
+
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
@@ -144,6 +151,7 @@ class ReplicationEngine:
                     self._dirty[group] = replica
                 if replica is not self.home:
                     self._others_due_ms = min(self._others_due_ms, replica.deadline_ms)
+            self._after_collect(dirty, effects)
             has_new_members = self.home.has_new_members
             if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
                 self._end_founding()
@@ -154,6 +162,9 @@ class ReplicationEngine:
             if has_new_members:
                 self._tell_peers(effects)
         return effects
+
+    def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
+        """Do what follows for the whole node from what these replicas have done: nothing, while groups are fixed."""
 
     def settle_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
@@ -199,6 +210,8 @@ class ReplicationEngine:
 
         Asked at every handshake, before anything else is taken from `node`.
         """
+        if reason := self._sharding_refusal(node, introduction):
+            return reason
         if introduction.origin and self.origin and introduction.origin != self.origin:
             # Equal terms and indexes would be taken for equal entries.
             return (
@@ -207,6 +220,18 @@ class ReplicationEngine:
                 " of the other, and start that one with an empty directory"
             )
         return self.home.raft.configurations.member_refusal(node, introduction)
+
+    def _sharding_refusal(self, node: NodeId, introduction: Introduction) -> str:
+        """Return how `node` and this one disagree about shards; "" if they don't. Later the catalog decides."""
+        own = self._own_introduction
+        is_founding = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
+        if own.is_sharded == introduction.is_sharded and not (is_founding and own.sharding != introduction.sharding):
+            return ""
+        theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (introduction, own))
+        return (
+            f"{node} and {self.node} disagree about [sharding]: {node} has {theirs}; {self.node} has {mine}. Correct "
+            "the settings of the node that is wrong, and start it with an empty directory"
+        )
 
     def note_refusal(self, node: NodeId, reason: str) -> None:
         """Remember for operators what `peer_refusal` has answered about `node`."""
@@ -267,19 +292,19 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if replica := self._replica(event.group):
+        if not isinstance(event.message, Report) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
-        if replica := self._replica(event.group):
+        if event.kind in _ABOUT_SHARDS:
+            why = "this cluster has no shards: begin one with [sharding], and fill it by `aegis export` and `import`"
+        elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)
+            return
         else:
-            self._effects.replies.append(
-                reply_error(
-                    (event.connection, event.number), wire.INVALID, f"there is no group {event.group} on this node"
-                )
-            )
+            why = f"there is no group {event.group} on this node"
+        self._effects.replies.append(reply_error((event.connection, event.number), wire.INVALID, why))
 
     def _on_persisted(self, event: Persisted) -> None:
         """Tell a replica that a write is on disk."""
@@ -295,7 +320,8 @@ class ReplicationEngine:
         """Note who refuses this node, and whether this node refuses that peer too."""
         if self.founding is not None:
             self.founding.note_log(event.peer, event.introduction.has_log)
-            self.founding.is_refused = True
+            # Other settings say nothing about this node's directory.
+            self.founding.is_refused |= not self._sharding_refusal(event.peer, event.introduction)
         # Where the two refuse each other, operators see this node's reason.
         self.note_refusal(event.peer, self.peer_refusal(event.peer, event.introduction))
         for replica in self.replicas.values():
@@ -308,8 +334,12 @@ class ReplicationEngine:
         if event.introduction.client_address:
             self.addresses[event.peer] = event.introduction.client_address
         for replica in self._all_replicas():
-            replica.on_introduction(event.peer, event.introduction)
-            replica.compare_python(event.peer, event.introduction.python, self._effects)
+            self._introduce(replica, event.peer, event.introduction)
+
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+        """Tell one replica what a peer says of itself."""
+        replica.on_introduction(peer, introduction)
+        replica.compare_python(peer, introduction.python, self._effects)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
         """Hand over all groups that this node leads."""

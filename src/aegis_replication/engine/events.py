@@ -6,9 +6,9 @@ from typing import TypeAlias
 import msgspec
 
 from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import Message
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import EntryId, SnapshotMeta
+from aegis_replication.wire import PeerMessage
 
 
 class Ticked(msgspec.Struct, frozen=True, gc=False):
@@ -23,7 +23,7 @@ class Received(msgspec.Struct, frozen=True):
 
     source: NodeId
     group: GroupId
-    message: Message
+    message: PeerMessage
 
 
 class Requested(msgspec.Struct, frozen=True, gc=False):
@@ -31,7 +31,7 @@ class Requested(msgspec.Struct, frozen=True, gc=False):
 
     connection: int
     number: int  # which the client gave the request
-    kind: int  # wire.COMMAND, wire.QUERY, wire.READ, wire.ADMIN or wire.BACKUP
+    kind: int  # one of wire.REQUEST_KINDS
     group: GroupId
     body: bytes
 
@@ -88,6 +88,12 @@ class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
     group: GroupId
 
 
+class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
+    """The host has deleted all snapshots of a group, as DropSnapshots asked."""
+
+    group: GroupId
+
+
 class ChunkRead(msgspec.Struct, frozen=True):
     """The host has read a part of a snapshot for a follower, as ReadChunk asked. Without `data`, the file is gone."""
 
@@ -129,6 +135,7 @@ Event: TypeAlias = (
     | RoomChanged
     | SnapshotSaved
     | SnapshotFailed
+    | SnapshotsDropped
     | ChunkRead
     | ChunkStored
 )

@@ -228,6 +228,13 @@ class Reads:
             self.ready = deque(each for each in self.ready if each[0] <= last_index)
         return [caller for queries in late for caller in self._forget(queries)]
 
+    def callers(self) -> list[Caller]:
+        """Return all callers that wait for a read."""
+        lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded]]
+        lists += [*self._confirming.values(), *self._asked_leader.values()]
+        lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
+        return [caller for queries in lists for caller, _ in queries]
+
     def give_up(self) -> list[Caller]:
         """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""
         queries = [*self._leader_only]

@@ -40,6 +40,7 @@ class Replica:
 
     __slots__ = (
         "_configuration",
+        "_found_bytes",
         "_is_mistaken",
         "_led_term",
         "_members",
@@ -126,6 +127,7 @@ class Replica:
         self.full = ""
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms)
         self.snapshots = Snapshots(group, self.raft, spec.recovered)
+        self._found_bytes = spec.snapshot_bytes  # of the snapshot that this replica started from
         self.sending = SnapshotSending(group, pace, spec.limits.chunk_bytes)
         self.commands = Commands(
             self.raft,
@@ -163,6 +165,13 @@ class Replica:
         return self.snapshot_flow.loading
 
     @property
+    def size_bytes(self) -> int:
+        """Bytes of the newest snapshot and the log behind it; while a leader's snapshot arrives, those received."""
+        log, newest = self.raft.log, self.snapshots.newest
+        log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
+        return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
+
+    @property
     def deadline_ms(self) -> float:
         """When the engine must call `collect` at the latest, although no event came."""
         due_ms = self.raft.deadline_ms
@@ -179,7 +188,7 @@ class Replica:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
         caller = (event.connection, event.number)
         if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
-            effects.replies.append(self._not_leader(caller))
+            effects.replies.append(self.not_leader(caller))
             return
         restoring = self.snapshot_flow.restoring
         if restoring is not None and restoring.is_start:
@@ -315,7 +324,7 @@ class Replica:
         """Have this turn's reads confirmed by Raft."""
         if self.reads.is_waiting and self.commands.unfinished_entry is None:
             lost = self.reads.ask_raft(self.commands.applied, self.now_ms, effects)
-            effects.replies.extend(self._not_leader(caller) for caller in lost)
+            effects.replies.extend(self.not_leader(caller) for caller in lost)
 
     def _pass_on(self, output: Output, effects: Effects) -> None:
         """Hand messages and the write to the host, and committed entries to the machine's queue."""
@@ -420,13 +429,18 @@ class Replica:
         """Answer all callers that wait for this replica as leader. What becomes of their requests, another decides."""
         replies = effects.replies
         self.administration.give_up(replies)
-        self.commands.refuse_waiting(self._not_leader, effects)
-        replies.extend(self._not_leader(caller) for caller in self.backups.give_up())
+        self.commands.refuse_waiting(self.not_leader, effects)
+        replies.extend(self.not_leader(caller) for caller in self.backups.give_up())
         self.commands.abandon_entries(effects)
-        replies.extend(self._not_leader(caller) for caller in self.reads.give_up())
+        replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
         self.sending.stop()
 
-    def _not_leader(self, caller: Caller) -> Reply:
+    def close(self, effects: Effects) -> None:
+        """Answer all callers that still wait: the group leaves this node."""
+        self._give_up(effects)
+        effects.replies.extend(self.not_leader(caller) for caller in self.reads.callers())
+
+    def not_leader(self, caller: Caller) -> Reply:
         """Reply that this replica doesn't lead, and which one does as far as it knows."""
         leader = self.raft.leader if self.raft.leader != self.node else None
         address = self.addresses.get(leader) if leader is not None else None

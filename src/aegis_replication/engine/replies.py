@@ -6,7 +6,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.errors import InvalidArgument, LimitExceeded
+from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded
 from aegis_replication.state_machine.base import Failure
 
 Caller: TypeAlias = tuple[int, int]
@@ -29,6 +29,11 @@ def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:
     if isinstance(error, LimitExceeded):
         return reply_error(caller, wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit))
     return reply_error(caller, wire.INVALID, str(error))
+
+
+def reply_refused(caller: Caller, error: AegisError) -> Reply:
+    """Reply that an operator's change or hand-over was refused."""
+    return reply_error(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))
 
 
 def reply_results(callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:

@@ -25,6 +25,7 @@ class SnapshotFlow:
         "_patience_ms",
         "_raft",
         "_restore_pieces",
+        "received_bytes",
         "restoring",
         "sending",
         "snapshots",
@@ -48,6 +49,8 @@ class SnapshotFlow:
         self._restore_pieces = restore_pieces
         # The snapshot that is taking the machine's place, step by step; None while there is none.
         self.restoring = restoring
+        # How much of a leader's snapshot has arrived; 0 while none is on its way.
+        self.received_bytes = 0
         # How long a transfer may stand still, its connection lost perhaps, and still keep the snapshot that it sends.
         self._patience_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
 
@@ -128,6 +131,7 @@ class SnapshotFlow:
 
     def on_chunk_stored(self, event: ChunkStored, effects: Effects) -> None:
         """Ask the leader for the next chunk of its snapshot; after the last one, begin to load the state."""
+        self.received_bytes = 0 if event.complete else event.next_offset
         if not event.complete:
             self._raft.on_snapshot_stored(event.source, event.snapshot, event.next_offset)
             return

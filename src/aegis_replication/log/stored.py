@@ -43,6 +43,7 @@ class LogWrite(msgspec.Struct, frozen=True):
     snapshot: SnapshotMeta | None = None  # the log now starts after this one; it must be on disk already
     reset: bool = False  # with `snapshot`: nothing of the old log survives
     repairs: tuple[Entry, ...] = ()  # damaged entries that this log holds, whole again; they replace nothing else
+    is_gone: bool = False  # alone: the group has left this node, and all of it is forgotten; it may begin anew later
 
 
 class RecoveredGroup(msgspec.Struct):

@@ -285,6 +285,14 @@ def join_commands(commands: Sequence[bytes]) -> bytes:
     return b"".join((_ARRAY_OF_MANY, len(commands).to_bytes(4, "big"), *commands))
 
 
+def keys_of(command: Command) -> Sequence[bytes]:
+    """Return the single keys that a command reads or writes. Ranges are left out."""
+    if isinstance(command, Batch):
+        written = [key for operation in command.operations for key in keys_of(operation)]
+        return [condition.key for condition in command.conditions] + written
+    return () if isinstance(command, DeleteRange) else (command.key,)
+
+
 def prefix_end(prefix: bytes) -> bytes | None:
     """Return the first key behind all that begin with `prefix`: the `end` of their range; None if there is none."""
     kept = prefix.rstrip(b"\xff")

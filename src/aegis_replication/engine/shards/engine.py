@@ -1,0 +1,280 @@
+"""The engine of a sharded cluster's node: it opens and frees replicas as the catalog says, and reports on them."""
+
+from collections.abc import Mapping
+from random import Random
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication import wire
+from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.consensus.messages import TimeoutNow
+from aegis_replication.engine.effects import Effects
+from aegis_replication.engine.engine import ReplicationEngine
+from aegis_replication.engine.events import (
+    LeavingSoon,
+    PeerConnected,
+    Persisted,
+    Received,
+    Requested,
+    RoomChanged,
+    SnapshotsDropped,
+    Ticked,
+)
+from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.shards import steering
+from aegis_replication.engine.shards.freeing import Freeing
+from aegis_replication.engine.shards.manager import Manager
+from aegis_replication.engine.shards.requests import ShardRequests
+from aegis_replication.engine.shards.saved_catalog import SavedCatalog
+from aegis_replication.engine.shards.specs import ShardOptions, shard_introduction, shard_spec
+from aegis_replication.engine.spec import GroupSpec
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup
+from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.reports import ReplicaReport, Report
+from aegis_replication.state_machine.commands import Stats, encode_query
+
+_PAUSE_ROUNDS: Final = 10
+"""For how many rounds a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
+
+_STATS: Final = encode_query(Stats())
+
+
+class ShardedEngine(ReplicationEngine):
+    """An engine whose home group is the catalog, and whose other replicas come and go.
+
+    Once a round, which is a maximum election timeout, it compares its replicas with the catalog and sends a report.
+    """
+
+    __slots__ = (
+        "_closed",
+        "_empty_spec",
+        "_handover_ms",
+        "_introductions",
+        "_is_leaving",
+        "_next_round_ms",
+        "_options",
+        "_requests",
+        "_room",
+        "_round_ms",
+        "_saved",
+        "freeing",
+        "manager",
+    )
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        groups: Mapping[GroupId, GroupSpec],
+        options: ShardOptions,
+        random: Random,
+        now_ms: float,
+        remember: int = 0,
+    ) -> None:
+        """`groups` are the catalog's group and all shards on the disk, each with the settings of the whole node."""
+        spec = groups[CATALOG_GROUP]
+        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms, remember=remember)
+        self._options = options
+        self._empty_spec = replace(
+            spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0
+        )
+        # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
+        self._closed = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
+        self._saved = SavedCatalog(self.home)
+        self._round_ms = spec.config.election_timeout_max_ms
+        self._next_round_ms = now_ms
+        self.freeing = Freeing(_PAUSE_ROUNDS * self._round_ms)
+        self.manager = Manager(self.home, options.founding)
+        self._requests = ShardRequests(self.home, self.manager)
+        # What each peer said of itself when it connected last, as shards are told it.
+        self._introductions: dict[NodeId, Introduction] = {}
+        # By shard: when this node may try again to hand it over to its wanted leader.
+        self._handover_ms: dict[GroupId, float] = {}
+        self._room = RoomChanged(None)
+        self._is_leaving = False
+        self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
+        self._after_collect({CATALOG_GROUP: self.home}, self._effects)
+
+    @property
+    def catalog(self) -> Catalog:
+        """The catalog that this node acts on. Its revision only rises, also over restarts."""
+        return self._saved.catalog
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the host must send the next Ticked at the latest."""
+        return min(super().deadline_ms, self._next_round_ms)
+
+    # --- following the catalog ---
+
+    def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
+        """Go on with the shards whose members have changed, and with all of them in a new round or revision."""
+        is_report_due = False
+        for replica in collected.values():
+            if replica.has_new_members and replica is not self.home:
+                self._steer(replica)
+                is_report_due = is_report_due or replica.raft.is_leader
+        if CATALOG_GROUP in collected:
+            if is_revised := self._saved.advance(effects):
+                self._requests.set_catalog(self.catalog)
+            if is_revised or self.now_ms >= self._next_round_ms:
+                self._next_round_ms = self.now_ms + self._round_ms
+                self._follow_catalog(effects)
+                is_report_due = True
+        if is_report_due:
+            self._send_report(effects)
+        if (is_report_due or CATALOG_GROUP in collected) and self.manager.advance(effects):
+            self._replica(CATALOG_GROUP)
+
+    def _is_named(self) -> bool:
+        """Whether the catalog means this very data directory. A new one must not take the places of a lost one."""
+        row = self.catalog.nodes.get(self.node)
+        return row is not None and row.incarnation == self._own_introduction.incarnation
+
+    def _follow_catalog(self, effects: Effects) -> None:
+        """Free the replicas that have moved away, open those that are wanted here, and steer those that lead."""
+        self.freeing.end_pauses(self.now_ms)
+        if not self._is_named():
+            return
+        held = self.catalog.held_by(self.node)
+        for shard in sorted({*self.replicas, *self._closed} - {CATALOG_GROUP, *held}):
+            self._free(shard, effects)
+        for shard in held:
+            placement = self.catalog.placements[shard]
+            if shard not in self.replicas and shard not in self.freeing.until_ms:
+                self._open(placement, effects)
+            if replica := self._replica(shard):
+                replica.raft.on_known_committed(placement.committed)
+                self._steer(replica)
+                is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
+                if is_due and steering.hand_to_wanted_leader(replica.raft, placement):
+                    self._handover_ms[shard] = self.now_ms + _PAUSE_ROUNDS * self._round_ms
+
+    def _open(self, placement: Placement, effects: Effects) -> None:
+        """Open the replica of a shard: the one on the disk, or an empty one."""
+        shard = placement.shard.id
+        spec = self._closed.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
+        replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
+        replica.raft.listen_to_all()
+        for peer, introduction in self._introductions.items():
+            if peer in self.home.raft.introductions:  # still connected
+                replica.on_introduction(peer, introduction)
+        if self._room.room_bytes is not None:
+            replica.on_room_changed(0, self._room.why, effects)
+
+    def _free(self, shard: GroupId, effects: Effects) -> None:
+        """Close the replica of a shard that has moved away, and have the disk forget it."""
+        if replica := self.replicas.pop(shard, None):
+            replica.close(effects)
+        for table in (self._closed, self._dirty, self._handover_ms):
+            table.pop(shard, None)
+        self.freeing.begin(shard, effects)
+
+    def _steer(self, replica: Replica) -> None:
+        """Let a shard's replica take its next step towards the placement, if it leads."""
+        replica.has_new_members = False
+        if replica.raft.is_leader:
+            self._replica(replica.group)
+            steering.steer(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
+
+    # --- reports ---
+
+    def _send_report(self, effects: Effects) -> None:
+        """Tell the catalog's leader what this node holds."""
+        leader = self.home.raft.leader
+        if leader is None:
+            return
+        report = Report(
+            self._own_introduction.incarnation,
+            self.catalog.revision,
+            {shard: self._report_on(replica) for shard, replica in self.replicas.items() if replica is not self.home},
+            (*self.freeing.until_ms, *self._closed),
+            self._options.site,
+            may_lead=self.home.raft.config.priority > 0,
+            is_full=bool(self.home.full),
+        )
+        if leader == self.node:
+            self.manager.on_report(self.node, report)
+        else:
+            effects.messages.append((leader, CATALOG_GROUP, report))
+
+    def _report_on(self, replica: Replica) -> ReplicaReport:
+        """Return the report on one shard's replica."""
+        raft, placement = replica.raft, self.catalog.placements[replica.group]
+        keys = replica.machine.query(_STATS).keys
+        if not steering.has_settled(raft, placement):
+            return ReplicaReport(keys, replica.size_bytes, raft.term if raft.is_leader else 0)
+        return ReplicaReport(
+            keys, replica.size_bytes, raft.term, placement.version, EntryId(raft.term, raft.log.committed)
+        )
+
+    # --- events ---
+
+    def _on_ticked(self, event: Ticked) -> None:
+        """Tell the time, and begin a round if one is due."""
+        super()._on_ticked(event)
+        if event.now_ms >= self._next_round_ms:
+            self._replica(CATALOG_GROUP)
+
+    def _on_received(self, event: Received) -> None:
+        """Give a report to the manager, and another message to the replica of its group."""
+        source, message, replica = event.source, event.message, self._replica(event.group)
+        if isinstance(message, Report):
+            self.manager.on_report(source, message)
+        elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
+            return
+        elif self._is_leaving and isinstance(message, TimeoutNow) and source == replica.raft.leader:
+            self._effects.messages.append((source, event.group, message))  # declines to lead
+        else:
+            replica.on_message(source, message, self._effects)
+
+    def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
+        """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""
+        configuration, told = replica.raft.configuration, self._introductions.get(peer)
+        incarnation = told.incarnation if told else 0
+        if configuration.incarnations.get(peer, incarnation) == incarnation:
+            return False
+        row = self.catalog.nodes.get(peer)
+        is_log_older = configuration.placement < self.catalog.placements[replica.group].version
+        return not (is_log_older and row is not None and row.incarnation == incarnation)
+
+    def _on_requested(self, event: Requested) -> None:
+        """Have a client's request checked against the catalog, and answered."""
+        if event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.BACKUP):
+            self._replica(CATALOG_GROUP)
+            self._requests.on_cluster_request(event, self._effects)
+        else:
+            self._requests.on_shard_request(event, self._replica(event.group), self._effects)
+
+    def _on_persisted(self, event: Persisted) -> None:
+        """Tell a replica that a write is on disk, or go on freeing a shard."""
+        if event.group in self.freeing.until_ms:
+            self.freeing.on_persisted(event.group, event.number, self._effects)
+        else:
+            super()._on_persisted(event)
+
+    def _on_snapshots_dropped(self, event: SnapshotsDropped) -> None:
+        """Note that the disk holds nothing of a shard any more."""
+        self.freeing.on_dropped(event.group, self.now_ms)
+
+    def _on_peer_connected(self, event: PeerConnected) -> None:
+        """Remember what the peer says of itself, and tell all replicas."""
+        self._introductions[event.peer] = shard_introduction(event.introduction)
+        super()._on_peer_connected(event)
+
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+        """Tell one replica what a peer says of itself. The commands that it names are those of shards."""
+        told = replace(introduction, commands=b"") if replica is self.home else self._introductions[peer]
+        replica.on_introduction(peer, told)
+
+    def _on_leaving_soon(self, event: LeavingSoon) -> None:
+        """Hand over all groups, and take none back."""
+        self._is_leaving = True
+        super()._on_leaving_soon(event)
+
+    def _on_room_changed(self, event: RoomChanged) -> None:
+        """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
+        self._room = event
+        super()._on_room_changed(event)

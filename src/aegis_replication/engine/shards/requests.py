@@ -1,0 +1,102 @@
+"""Requests to a node of a sharded cluster: each is checked against the shard map before a replica gets it."""
+
+from typing import Final
+
+import msgspec
+
+from aegis_replication import wire
+from aegis_replication.admin import Members, decode_admin
+from aegis_replication.engine.effects import Effects
+from aegis_replication.engine.events import Requested
+from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.replies import reply_error, reply_invalid, reply_refused, reply_results
+from aegis_replication.engine.shards.manager import Manager
+from aegis_replication.errors import UNDECODABLE, ChangePending, ChangeRefused, InvalidArgument, InvalidCommand
+from aegis_replication.management import Routes, decode_management
+from aegis_replication.shard.catalog import Catalog
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine.commands import Command, keys_of
+
+NO_BACKUP: Final = (
+    "a sharded cluster has no backup yet: copy its keys with `aegis export`, and back with `aegis import`"
+)
+
+_COMMAND: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, int, int, Command | None])
+
+
+class ShardRequests:
+    """Answers requests for routes, and passes others on to the manager or to a replica."""
+
+    __slots__ = ("_home", "_manager", "_map", "_revision")
+
+    def __init__(self, home: Replica, manager: Manager) -> None:
+        self._home, self._manager = home, manager
+        self._map: ShardMap | None = None
+        self._revision = 0
+
+    def set_catalog(self, catalog: Catalog) -> None:
+        """Route by this catalog from now on."""
+        self._map, self._revision = ShardMap(catalog.sharding.strategy, catalog.shards), catalog.revision
+
+    def on_cluster_request(self, event: Requested, effects: Effects) -> None:
+        """Take a request that is about the cluster, not about one shard."""
+        caller, home = (event.connection, event.number), self._home
+        try:
+            if event.kind == wire.ROUTES:
+                self._answer_routes(event, effects)
+            elif event.kind == wire.BACKUP:
+                raise InvalidArgument(NO_BACKUP)
+            elif event.kind == wire.MANAGE:
+                self._manager.on_request(decode_management(event.body), caller, effects)
+            else:
+                if event.kind == wire.ADMIN and home.raft.is_leader:
+                    self._manager.check_member_change(decode_admin(event.body))
+                home.on_request(event, effects)
+        except InvalidArgument as error:
+            effects.replies.append(reply_invalid(caller, error))
+        except (ChangePending, ChangeRefused) as error:
+            effects.replies.append(reply_refused(caller, error))
+
+    def _answer_routes(self, event: Requested, effects: Effects) -> None:
+        """Answer with the shard map and the addresses of the nodes."""
+        caller, home = (event.connection, event.number), self._home
+        if self._map is None:
+            what = f"node {home.node} knows no shards yet: ask again, or another node"
+            effects.replies.append(reply_error(caller, wire.OVERLOADED, what))
+            return
+        own = home.raft.introductions[home.node].client_address
+        addresses = home.addresses | ({home.node: own} if own else {})
+        routes = Routes(self._revision, self._map.strategy, list(self._map), addresses)
+        reply_results([caller], [routes], effects.replies)
+
+    def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:
+        """Give a request to `replica`. If there is none, or the client's map is another one, answer MOVED."""
+        caller, body = (event.connection, event.number), event.body
+        shard = None if self._map is None else self._map.get(event.group)
+        try:
+            if shard is None or replica is None:
+                effects.replies.append(reply_error(caller, wire.MOVED, [shard] if shard else []))
+            elif event.kind == wire.ADMIN:
+                if not isinstance(decode_admin(body), Members):
+                    raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")
+                replica.on_request(event, effects)
+            elif not body.startswith(wire.GENERATION.pack(shard.generation)):
+                effects.replies.append(reply_error(caller, wire.MOVED, [shard]))
+            else:
+                body = body[wire.GENERATION.size :]
+                if event.kind == wire.COMMAND:
+                    self._check_keys(body, shard)
+                replica.on_request(Requested(*caller, event.kind, event.group, body), effects)
+        except InvalidArgument as error:
+            effects.replies.append(reply_invalid(caller, error))
+
+    def _check_keys(self, command: bytes, shard: Shard) -> None:
+        """Raise InvalidCommand if a command names a key of another shard: no reader would find it here."""
+        assert self._map is not None, "a shard without a map"
+        try:
+            body = _COMMAND.decode(command)[3]
+        except UNDECODABLE:
+            return  # the machine says what is wrong
+        for key in () if body is None else keys_of(body):
+            if (owner := self._map.shard_for_key(key)) is not shard:
+                raise InvalidCommand(f"key {key[:100]!r} belongs to shard {owner.id}, not {shard.id}: send it there")

@@ -1,0 +1,29 @@
+"""Reports: what each node tells the catalog's leader about the replicas that it holds."""
+
+import msgspec
+
+from aegis_replication.ids import GroupId, LogIndex, Term
+from aegis_replication.log import NOTHING, EntryId
+from aegis_replication.shard.planning import Site
+
+
+class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """One replica of a shard."""
+
+    keys: int = 0
+    size_bytes: int = 0  # of its snapshot and its log, which a move copies
+    led_term: Term = 0  # 0: it doesn't lead
+    settled_version: int = 0  # from a leader: the version of the placement that its log has committed; 0: none
+    committed: EntryId = NOTHING  # with `settled_version`: the last committed entry
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """All that one node holds. Later kinds of messages between nodes get other tags."""
+
+    incarnation: int
+    revision: LogIndex  # of the catalog that the node acts on
+    replicas: dict[GroupId, ReplicaReport]
+    freeing: tuple[GroupId, ...] = ()  # shards that have left the node, and can't come back yet
+    site: Site = Site()
+    may_lead: bool = True  # False with priority 0
+    is_full: bool = False
