@@ -10,13 +10,14 @@ from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import EntryId, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.flush_policy import FlushPolicy
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 """The newest format of data directories that this program knows. It opens all earlier ones, and refuses later ones.
 
 A directory has the lowest format that can hold its content, so that an earlier program can still be started on it.
 """
 FORMAT_FIRST = 1
 FORMAT_RENEWED = 2  # adds `Identity.first_incarnation`
+FORMAT_SHARDED = 3  # of a sharded cluster, from its first byte: a catalog instead of group 1, and GONE records
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -28,6 +29,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     format_version: int = FORMAT_FIRST
     joins: bool = False  # made to join a cluster: its node never begins one by itself
     first_incarnation: int = 0  # the incarnation before a recovery, which the log still carries; 0: there was none
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the directory was made for a node of a sharded cluster."""
+        return self.format_version == FORMAT_SHARDED
 
     @property
     def log_incarnation(self) -> int:
@@ -179,6 +185,15 @@ class SnapshotStore(Protocol):
     def remove(self, paths: Iterable[str]) -> None:
         """Delete files that a newer snapshot has replaced. May be called in another thread."""
 
+    def drop(self, group: GroupId) -> None:
+        """`forget` and `delete_all` in one call."""
+
+    def forget(self, group: GroupId) -> None:
+        """Stop using the snapshots of a group that has left this node. None of them may be being written."""
+
+    def delete_all(self, group: GroupId) -> None:
+        """Delete all files of a forgotten group durably. May be called in another thread. Raises DiskFailed."""
+
 
 class Storage(Protocol):
     """A node's log, with its snapshots. All calls must come from one thread, unless they say otherwise."""
@@ -205,7 +220,8 @@ class Storage(Protocol):
     def recover(self) -> dict[GroupId, RecoveredGroup]:
         """Read what was written before, and return it for each group. Must be called once, before the first write.
 
-        Raises CorruptRecord for damage that nobody else can repair. Then nothing is changed.
+        A shard that is gone is returned once more if its snapshots weren't dropped. Raises CorruptRecord for damage
+        that nobody else can repair. Then nothing is changed.
         """
 
     @property

@@ -21,8 +21,8 @@ from aegis_replication.errors import (
     WrongIdentity,
     cure_of,
 )
-from aegis_replication.ids import GroupId
-from aegis_replication.log import LogWrite, RecoveredGroup
+from aegis_replication.ids import FIRST_SHARD, GroupId
+from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
 from aegis_replication.storage.base import FORMAT_VERSION, Identity, StorageStats
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.flush_policy import FlushPolicy
@@ -111,11 +111,16 @@ class DirectoryStorage:
         with storage_errors(self.path):
             found = find_log(self._wal.segments)
             logs = {group: (records.base.index, records.highest) for group, records in found.groups.items()}
-            newest = self.snapshots.find_whole(logs)
+            newest = self.snapshots.find_whole(logs, found.gone)
             try:
                 groups, self._log_notes = resume_log(self._files, self._wal, found, newest)
             except DiskFull as error:
                 raise self._wal.fail(f"{error}, then start this node again") from error
+            for group in self.snapshots.groups():
+                if group in found.gone:
+                    self.snapshots.drop(group)
+                if group >= FIRST_SHARD:  # the engine frees only the shards that it is told of
+                    groups.setdefault(group, RecoveredGroup(HardState(), NOTHING, []))
             self.snapshots.remove_leftovers()
         self._is_recovered = True
         return groups

@@ -23,6 +23,7 @@ from aegis_replication.storage.records import (
     CARRIED,
     BaseBody,
     FirstBody,
+    GoneBody,
     HardStateBody,
     RecordType,
     checksum_seed,
@@ -272,4 +273,6 @@ def view(record: ChainRecord) -> RecordView:
         return replace(shown, group=value.group, term=value.term, index=value.index, detail=detail)
     if isinstance(value, FirstBody):
         return replace(shown, detail=f"the log begins with segment {value.segment}")
+    if isinstance(value, GoneBody):
+        return replace(shown, group=value.group, detail="the group has left this node")
     return shown

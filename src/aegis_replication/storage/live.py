@@ -102,6 +102,13 @@ class LiveRecords:
             records = self.groups[group] = GroupRecords()
         return records
 
+    def forget(self, group: GroupId) -> None:
+        """Count all records of a group as no longer needed."""
+        records = self.groups.pop(group, None)
+        if records is not None:
+            for place in (records.hard_place, records.base_place, *zip(records.places, records.sizes, strict=True)):
+                self._subtract_bytes(*place)
+
     def _add_bytes(self, position: Position, size: int) -> None:
         """Count a record as needed."""
         segment = position >> 32

@@ -59,6 +59,10 @@ class MemoryStorage:
     def _keep(self, write: LogWrite) -> None:
         """Apply one group's write."""
         live, group = self._live, write.group
+        if write.is_gone:
+            live.forget(group)
+            self._entries.pop(group, None)
+            return
         records, held = live.of(group), self._entries.setdefault(group, [])
         base = records.base_after(write)
         if base is not None:
@@ -134,7 +138,8 @@ class MemoryFiles:
         """Return the names in a directory, sorted."""
         if path not in self._directories:
             raise _no_such(path)
-        return sorted(name.removeprefix(f"{path}/") for name in self._files if name.rpartition("/")[0] == path)
+        # Of a copy, since a thread may name or delete a snapshot meanwhile.
+        return sorted(name.removeprefix(f"{path}/") for name in [*self._files] if name.rpartition("/")[0] == path)
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
         """Open or create a file, and return a new handle."""

@@ -56,6 +56,7 @@ class RecordType(IntEnum):
     MARK = 4  # empty: everything before it was flushed
     FIRST = 5  # the lowest segment that the log still needs
     END = 6  # empty: the log goes on in the next segment
+    GONE = 7  # a group has left this node: none of its earlier records counts
 
 
 def position_of(segment: int, offset: int) -> Position:
@@ -247,13 +248,20 @@ class FirstBody(msgspec.Struct, frozen=True, array_like=True):
     segment: int
 
 
-Body = HardStateBody | BaseBody | FirstBody
+class GoneBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a GONE record. It is never carried forward: the records that it cancels are freed no later."""
+
+    group: GroupId
+
+
+Body = HardStateBody | BaseBody | FirstBody | GoneBody
 
 encode_body = msgspec.msgpack.Encoder().encode
-_DECODERS: dict[int, "msgspec.msgpack.Decoder[HardStateBody | BaseBody | FirstBody]"] = {
+_DECODERS: dict[int, "msgspec.msgpack.Decoder[Body]"] = {
     RecordType.HARD_STATE: msgspec.msgpack.Decoder(HardStateBody),
     RecordType.BASE: msgspec.msgpack.Decoder(BaseBody),
     RecordType.FIRST: msgspec.msgpack.Decoder(FirstBody),
+    RecordType.GONE: msgspec.msgpack.Decoder(GoneBody),
 }
 
 

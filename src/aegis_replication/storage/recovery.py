@@ -28,6 +28,7 @@ from aegis_replication.storage.records import (
     BaseBody,
     Body,
     FirstBody,
+    GoneBody,
     HardStateBody,
     Header,
     Place,
@@ -260,10 +261,12 @@ class RecoveredRecords:
 class Replay:
     """The state of all groups, made from the log's records in their order."""
 
-    __slots__ = ("first_segment", "groups")
+    __slots__ = ("first_segment", "gone", "groups")
 
     def __init__(self) -> None:
         self.groups: dict[GroupId, RecoveredRecords] = {}
+        # Groups with a GONE record. Those that are in `groups`, too, have begun anew since.
+        self.gone: set[GroupId] = set()
         # The lowest segment that the log still needs, as its last FIRST record says.
         self.first_segment = 1
 
@@ -283,6 +286,9 @@ class Replay:
             self._apply_base(self.of(value.group), value, record)
         elif isinstance(value, FirstBody):
             self.first_segment = value.segment
+        elif isinstance(value, GoneBody):
+            self.groups.pop(value.group, None)
+            self.gone.add(value.group)
 
     def _apply_entry(self, records: RecoveredRecords, entry: Entry, record: ChainRecord) -> None:
         """Add an entry. A new one replaces all from its index on (§5.3), one that was carried forward replaces none."""

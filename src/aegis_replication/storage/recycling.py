@@ -121,7 +121,9 @@ class Recycler:
         oldest, carried = carrying.segment, 0
         while carrying.needed and carried < _CARRY_STEP_BYTES:
             group, type_, index = carrying.needed.popleft()
-            records = self._wal.live.of(group)
+            records = self._wal.live.groups.get(group)
+            if records is None:  # the group has left this node meanwhile
+                continue
             if type_ == RecordType.HARD_STATE:
                 carried += self._carry_hard_state(oldest, group, records)
             elif type_ == RecordType.BASE:

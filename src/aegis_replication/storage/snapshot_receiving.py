@@ -226,6 +226,12 @@ class FileSnapshotReceiver:
         if coming is not None:
             coming.file.drop()
 
+    def forget(self, group: GroupId) -> None:
+        """End a group's transfer, and forget what a former process left of one. The caller deletes the files."""
+        self._parts.pop(group, None)
+        if coming := self._receiving.pop(group, None):
+            coming.file.close()
+
     def close(self) -> None:
         """Close the files of unfinished transfers. The next process can go on with them."""
         for coming in self._receiving.values():

@@ -12,7 +12,7 @@ import contextlib
 import errno
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
@@ -85,16 +85,21 @@ class FileSnapshots:
             self._use_as_newest(group, max(ids, key=_age))
         return dict(self._newest)
 
-    def find_whole(self, logs: Mapping[GroupId, tuple[LogIndex, LogIndex]]) -> dict[GroupId, SnapshotMeta]:
+    def find_whole(
+        self, logs: Mapping[GroupId, tuple[LogIndex, LogIndex]], gone: Container[GroupId] = ()
+    ) -> dict[GroupId, SnapshotMeta]:
         """Find the newest snapshot of each group that isn't damaged, and return its meta.
 
-        `logs` has, for each group, the index of the entry before its log's first one, and that of the last one.
+        `logs` has, for each group, the index of the entry before its log's first one, and that of the last one. The
+        snapshots of the groups `gone` are ignored.
 
         A snapshot is read to its end if the node could do without it. Otherwise only its head is verified here, and the
         rest when its pieces are read. A damaged one stays on the disk until a whole one has taken its place. Raises
         CorruptRecord if the log doesn't reach as far as the damaged snapshot, so that nothing else knows its state.
         """
         for group, ids in sorted(self._list_snapshots().items()):
+            if group in gone:
+                continue
             begins_after, last = logs.get(group, (0, 0))
             usable = sorted((id_ for id_ in ids if id_.index >= begins_after), key=_age, reverse=True)
             is_in_log = begins_after == 0 and bool(usable) and last >= usable[0].index
@@ -143,6 +148,10 @@ class FileSnapshots:
             if match is not None and match[4] == "snap":
                 found.setdefault(int(match[1]), []).append(EntryId(int(match[2]), int(match[3])))
         return found
+
+    def groups(self) -> list[GroupId]:
+        """Return the groups that have a file here, complete or not."""
+        return sorted({int(match[1]) for match in map(_NAME.fullmatch, self._files.list(self.path)) if match})
 
     def remove_leftovers(self) -> None:
         """Make the names durable that were found, and remove older snapshots and what a crash left half written.
@@ -240,6 +249,29 @@ class FileSnapshots:
         except CorruptRecord:
             self._note_damage(group, snapshot)
             raise
+
+    # --- a group that has left this node ---
+
+    def drop(self, group: GroupId) -> None:
+        """Forget a group's snapshots and delete them durably, unfinished ones too. Raises DiskFailed."""
+        self.forget(group)
+        self.delete_all(group)
+
+    def forget(self, group: GroupId) -> None:
+        """Stop using a group's snapshots, and end the transfer of one. `delete_all` comes next."""
+        for table in (self._newest, self._sizes, self._damaged, self._sent):
+            table.pop(group, None)
+        self.receiver.forget(group)
+
+    def delete_all(self, group: GroupId) -> None:
+        """Delete all files of a forgotten group durably. May be called in another thread. Raises DiskFailed."""
+        try:
+            for match in map(_NAME.fullmatch, self._files.list(self.path)):
+                if match and int(match[1]) == group:
+                    self._files.unlink(f"{self.path}/{match[0]}")
+            self._files.sync_directory(self.path)
+        except OSError as error:
+            raise DiskFailed(f"{self.path}: the snapshots of group {group} can't be deleted: {error}") from error
 
     # --- sending ---
 

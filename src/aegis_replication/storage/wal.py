@@ -18,8 +18,8 @@ from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
     HEADER_BYTES,
-    BaseBody,
-    FirstBody,
+    Body,
+    GoneBody,
     HardStateBody,
     Place,
     Position,
@@ -187,6 +187,10 @@ class Wal:
     def _append(self, write: LogWrite) -> None:
         """Gather the records of one group's write, and note where each will stand."""
         live = self.live
+        if write.is_gone:
+            self.append_value(RecordType.GONE, GoneBody(write.group))
+            live.forget(write.group)
+            return
         records = live.of(write.group)
         if write.snapshot is not None or write.forget_below:
             base = records.base_after(write)
@@ -205,7 +209,7 @@ class Wal:
             position, size = self.append_record(RecordType.FRAME, frame, frame_checksum(frame))
             live.place_entry(records, entry, position, size)
 
-    def append_value(self, type_: RecordType, body: HardStateBody | BaseBody | FirstBody) -> Place:
+    def append_value(self, type_: RecordType, body: Body) -> Place:
         """Gather a record with a value of the log itself, and return its place."""
         data = encode_body(body)
         return self.append_record(type_, data, crc32(data))

@@ -25,6 +25,7 @@ class FoundLog(NamedTuple):
     segments: list[int]  # ids, rising; those behind the chain's end are prepared and hold nothing
     chain: Chain  # read to its end
     groups: dict[GroupId, RecoveredRecords]
+    gone: set[GroupId]  # groups whose last record says that they have left this node
 
 
 class ResumedLog(NamedTuple):
@@ -52,7 +53,7 @@ def find_log(segments: SegmentFiles) -> FoundLog:
     if ids[0] > first:
         raise CorruptRecord(segments.path_of(first), 0, f"segment {first}, the log's first", "no such file")
     replayed.check_whole(segments.path_of)
-    return FoundLog(ids, chain, replayed.groups)
+    return FoundLog(ids, chain, replayed.groups, replayed.gone - replayed.groups.keys())
 
 
 def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[GroupId, SnapshotMeta]) -> ResumedLog:
