@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.shard import Shard, ShardMap, place, plan
+from aegis_replication.shard import Shard, ShardMap, Site, place, plan
 
 THREE = {"n1": "up", "n2": "up", "n3": "up"}
 
@@ -114,3 +114,39 @@ def test_planning_comes_to_rest_within_the_ideal(seed: int) -> None:
 def test_nodes_that_are_named_or_described_wrongly_are_refused(misuse, said) -> None:
     with pytest.raises(InvalidArgument, match=said):
         misuse()
+
+
+def test_no_plan_takes_a_majority() -> None:
+    """Nodes are lost, leave and come at once, on shared hosts and in zones."""
+    for seed in range(150):
+        random = Random(seed)
+        names = [f"n{number}" for number in range(random.randrange(5, 10))]
+        sites = {name: Site(f"h{(host := random.randrange(6))}", f"z{host % 3}") for name in names}
+        shards = place("hash", random.randrange(1, 12), names[: random.randrange(3, len(names))])
+        nodes = {name: random.choice(["up", "draining", "leaving", "lost"]) for name in names}
+        nodes |= dict.fromkeys(random.sample(names, 3), "up")
+        able = [name for name in names if nodes[name] in ("up", "draining")]
+
+        moves = plan(shards, nodes, sites=sites)
+
+        alive = {shard.id: sum(nodes[node] != "lost" for node in shard.voters) for shard in shards}
+        for move in moves:
+            before, alive[move.shard] = alive[move.shard], sum(nodes[node] != "lost" for node in move.voters)
+            assert alive[move.shard] >= before, f"seed {seed}"
+        after = carried_out(shards, moves)
+        assert plan(after, nodes, sites=sites) == [], f"seed {seed}"
+        for shard in after:
+            for label in ("host", "zone"):
+                used, there = ({getattr(sites[node], label) for node in each} for each in (shard.voters, able))
+                assert len(used) == min(3, len(there)), f"seed {seed}"
+
+
+@pytest.mark.parametrize("lost", ["n1", "n2", "n3", "n4", "n5"])
+def test_repair_and_balance_together_copy_only_what_was_lost(lost) -> None:
+    nodes = {**THREE, "n4": "up", "n5": "up"}
+    shards = place("hash", 16, nodes)
+
+    moves = plan(shards, {**nodes, lost: "lost"})
+
+    assert sum("leads more" not in move.why for move in moves) == replicas(shards)[lost]
+    assert set(replicas(carried_out(shards, moves)).values()) == {12}
