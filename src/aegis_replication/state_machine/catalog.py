@@ -20,8 +20,6 @@ _SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
 _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
 """Bytes of results that one session, and all sessions of a shard, may keep. They decide states: never change them."""
 
-_encode = msgspec.msgpack.Encoder(order="deterministic").encode
-
 
 class Revise(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Replace the catalog by `changed` if it still has the revision named there. Placements that are left out stay."""
@@ -47,7 +45,7 @@ class CatalogMachine:
         self._index = 0  # of the entry that is being applied
 
     def begin(self, entry: Entry) -> None:
-        """See CommandMachine."""
+        """Note the entry of the next command: its index becomes the revision."""
         self._index = entry.index
 
     def _revise(self, command: Revise) -> bool:
@@ -67,11 +65,11 @@ class CatalogMachine:
         raise InvalidCommand("group 0 is the catalog and holds no keys: ask the shard that ROUTES names")
 
     def freeze(self) -> Iterator[bytes]:
-        """See Machine."""
-        return iter([_encode(self.catalog)])
+        """Return the catalog as one piece. Its dicts have the order of the log on every replica."""
+        return iter([msgspec.msgpack.encode(self.catalog)])
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """See Machine."""
+        """Replace the catalog by the one that `freeze` wrote."""
         self.catalog = msgspec.msgpack.decode(b"".join(pieces), type=Catalog)
 
 
