@@ -21,6 +21,7 @@ from aegis_replication.wire import (
     COMMAND,
     INSTALL_SNAPSHOT,
     LENGTH,
+    NODE_MESSAGE,
     OK,
     PIECE_BYTES,
     PING,
@@ -153,6 +154,16 @@ async def test_packets_arrive_whole_with_their_sender(world: World) -> None:
 
     assert sorted(heard_by_second.packets) == [("n1", REQUEST_VOTE, b"question"), ("n1", APPEND, b"entries")]
     assert heard_by_first.packets == [("n2", VOTE_REPLY, b"")]
+
+
+@pytest.mark.parametrize("size", [10_000, 2 * PIECE_BYTES])
+async def test_packets_that_are_sent_together_arrive_one_by_one(world: World, size: int) -> None:
+    first, _, _, heard = await world.pair()
+
+    first.send_all("n2", [(packet(NODE_MESSAGE, bytes(size)), False), (packet(APPEND, b"entries"), True)])
+    await until(lambda: len(heard.packets) == 2, "arrived")
+
+    assert sorted(heard.packets) == [("n1", APPEND, b"entries"), ("n1", NODE_MESSAGE, bytes(size))]
 
 
 async def test_bulk_packets_keep_their_order_whatever_their_size(world: World) -> None:

@@ -38,10 +38,17 @@ class TurnHost:
         return clock.now_ms()
 
     def send_messages(self, effects: Effects) -> None:
-        """Send the messages to peers."""
-        send = self._peers.send
+        """Send the messages to peers; those of several groups with one write to each peer."""
+        if len(self._engine.replicas) == 1:
+            send = self._peers.send
+            for target, group, message in effects.messages:
+                send(target, wire.encode_message(group, message), bulk=wire.is_bulk(message))
+            return
+        by_peer: dict[NodeId, list[tuple[bytes, bool]]] = {}
         for target, group, message in effects.messages:
-            send(target, wire.encode_message(group, message), bulk=wire.is_bulk(message))
+            by_peer.setdefault(target, []).append((wire.encode_message(group, message), wire.is_bulk(message)))
+        for target, packets in by_peer.items():
+            self._peers.send_all(target, packets)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Connect with these nodes at these addresses, and update what handshakes with them say of this node."""

@@ -22,6 +22,7 @@ Strategy: TypeAlias = Literal["hash", "range"]
 STRATEGIES: Final[tuple[str, ...]] = get_args(Strategy)
 
 _digest: Final = HASH_FUNCTIONS["xxh3_64"].digest  # tokens are in stored data: it never changes
+_TAG_OPENS: Final = ord("{")
 
 
 class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -83,10 +84,10 @@ class ShardMap:
         With "hash", keys with the same text between { and } stand together: `{user7}/name` and `{user7}/mail` are in
         one shard, so that one transaction may change both.
         """
-        raw = key_bytes(key)
+        raw = key if type(key) is bytes else key_bytes(key)
         if self.strategy == "range":
             return raw
-        return _digest(hash_tag(raw)).to_bytes(8, "big") + raw
+        return _digest(hash_tag(raw) if _TAG_OPENS in raw else raw).to_bytes(8, "big") + raw
 
     def shard_for_key(self, key: str | bytes) -> Shard:
         """Return the shard that holds the key."""

@@ -18,16 +18,17 @@ from aegis_replication.wire import (
     ENTRY_FOUND,
     INSTALL_SNAPSHOT,
     MESSAGE_KINDS,
+    NODE_MESSAGE,
     PIECE,
     PIECE_BYTES,
     Hello,
     encode_hello,
 )
 
-SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry and no part of a snapshot
+SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry, report or part of a snapshot
 ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to signs of life that wait for a peer that doesn't read them
 
-_LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND))  # these may come in pieces
+_LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE))  # these may come in pieces
 
 
 class AcceptingPort(Protocol):

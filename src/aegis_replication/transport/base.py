@@ -52,6 +52,9 @@ class PeerTransport(Protocol):
         event loop's turn. Bulk packets keep their order among themselves, and others may overtake them.
         """
 
+    def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
+        """Send several packets, each given with whether it is bulk. Only nodes with several groups call it."""
+
     def connected(self) -> set[NodeId]:
         """Return the peers that can be reached now."""
 

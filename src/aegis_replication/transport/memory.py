@@ -4,7 +4,7 @@ import asyncio
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -170,6 +170,11 @@ class MemoryPeerTransport:
             self.counts["dropped_full"] += 1
         else:
             self.counts["sent"] += 1
+
+    def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
+        """Send several packets, each given with whether it is bulk."""
+        for packet, bulk in packets:
+            self.send(target, packet, bulk=bulk)
 
     def connected(self) -> set[NodeId]:
         """Return the peers that can be reached now."""

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import ssl
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from random import Random
 from typing import Final
@@ -174,6 +175,16 @@ class PeerLink:
         self.counts.sent += 1
         if not self._is_paused:
             self._send_waiting(transport)
+
+    def send_all(self, packets: Sequence[tuple[bytes, bool]]) -> None:
+        """Send packets, each given with whether it is bulk: in one write if they are small and the socket has room."""
+        parts = [packet for packet, _ in packets]
+        if self._transport is not None and not self._is_paused and sum(map(len, parts)) <= PIECE_BYTES:
+            self.counts.sent += len(parts)
+            self._transport.write(b"".join(parts))
+        else:
+            for packet, bulk in packets:
+                self.send(packet, bulk=bulk)
 
     @property
     def queued_bytes(self) -> int:

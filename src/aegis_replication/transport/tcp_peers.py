@@ -4,7 +4,7 @@ import asyncio
 import logging
 import ssl
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final
 
@@ -166,6 +166,14 @@ class TcpPeerTransport:
             self.counts["to_nobody"] += 1
         else:
             link.send(packet, bulk=bulk)
+
+    def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
+        """Send several packets, each given with whether it is bulk; small ones with one write."""
+        link = self._links.get(target)
+        if link is None:
+            self.counts["to_nobody"] += len(packets)
+        else:
+            link.send_all(packets)
 
     def connected(self) -> set[NodeId]:
         """Return the peers that can be reached now."""

@@ -24,6 +24,7 @@ from aegis_replication.engine.events import (
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.shards import steering
 from aegis_replication.engine.shards.freeing import Freeing
+from aegis_replication.engine.shards.gathering import Gathering
 from aegis_replication.engine.shards.manager import Manager
 from aegis_replication.engine.shards.requests import ShardRequests
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
@@ -38,6 +39,9 @@ from aegis_replication.state_machine.commands import Stats, encode_query
 _PAUSE_ROUNDS: Final = 10
 """For how many rounds a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
 
+_GATHERED_MAX: Final = 512
+"""So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
+
 _STATS: Final = encode_query(Stats())
 
 
@@ -50,6 +54,7 @@ class ShardedEngine(ReplicationEngine):
     __slots__ = (
         "_closed",
         "_empty_spec",
+        "_gathering",
         "_handover_ms",
         "_introductions",
         "_is_leaving",
@@ -92,6 +97,7 @@ class ShardedEngine(ReplicationEngine):
         self._introductions: dict[NodeId, Introduction] = {}
         # By shard: when this node may try again to hand it over to its wanted leader.
         self._handover_ms: dict[GroupId, float] = {}
+        self._gathering = Gathering()
         self._room = RoomChanged(None)
         self._is_leaving = False
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
@@ -105,7 +111,19 @@ class ShardedEngine(ReplicationEngine):
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(super().deadline_ms, self._next_round_ms)
+        return min(super().deadline_ms, self._next_round_ms, self._gathering.due_ms)
+
+    def take_effects(self) -> Effects:
+        """Give the gathered commands to their shards if they are due, and return all that the host is to do now."""
+        if self.now_ms >= self._gathering.due_ms:
+            self._take_gathered()
+        return super().take_effects()
+
+    def _take_gathered(self) -> None:
+        """Give the gathered commands to their shards."""
+        for event in self._gathering.take():
+            self._requests.on_shard_request(event, self._replica(event.group), self._effects)
+        self._gathering.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
 
     # --- following the catalog ---
 
@@ -242,7 +260,11 @@ class ShardedEngine(ReplicationEngine):
 
     def _on_requested(self, event: Requested) -> None:
         """Have a client's request checked against the catalog, and answered."""
-        if event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.BACKUP):
+        if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
+            self._gathering.add(event)
+            if len(self._gathering.commands) >= _GATHERED_MAX:
+                self._take_gathered()
+        elif event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.BACKUP):
             self._replica(CATALOG_GROUP)
             self._requests.on_cluster_request(event, self._effects)
         else:
