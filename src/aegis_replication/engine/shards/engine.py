@@ -36,8 +36,8 @@ from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import ReplicaReport, Report
 from aegis_replication.state_machine.commands import Stats, encode_query
 
-_PAUSE_ROUNDS: Final = 10
-"""For how many rounds a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
+_PAUSE_PERIODS: Final = 10
+"""For how many periods a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
 
 _GATHERED_MAX: Final = 512
 """So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
@@ -48,7 +48,7 @@ _STATS: Final = encode_query(Stats())
 class ShardedEngine(ReplicationEngine):
     """An engine whose home group is the catalog, and whose other replicas come and go.
 
-    Once a round, which is a maximum election timeout, it compares its replicas with the catalog and sends a report.
+    Once a period, which is a maximum election timeout, it compares its replicas with the catalog and sends a report.
     """
 
     __slots__ = (
@@ -58,11 +58,11 @@ class ShardedEngine(ReplicationEngine):
         "_handover_ms",
         "_introductions",
         "_is_leaving",
-        "_next_round_ms",
+        "_next_period_ms",
         "_options",
         "_requests",
         "_room",
-        "_round_ms",
+        "_period_ms",
         "_saved",
         "freeing",
         "manager",
@@ -88,9 +88,9 @@ class ShardedEngine(ReplicationEngine):
         # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
         self._closed = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
         self._saved = SavedCatalog(self.home)
-        self._round_ms = spec.config.election_timeout_max_ms
-        self._next_round_ms = now_ms
-        self.freeing = Freeing(_PAUSE_ROUNDS * self._round_ms)
+        self._period_ms = spec.config.election_timeout_max_ms
+        self._next_period_ms = now_ms
+        self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
         self.manager = Manager(self.home, options.founding)
         self._requests = ShardRequests(self.home, self.manager)
         # What each peer said of itself when it connected last, as shards are told it.
@@ -111,7 +111,7 @@ class ShardedEngine(ReplicationEngine):
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(super().deadline_ms, self._next_round_ms, self._gathering.due_ms)
+        return min(super().deadline_ms, self._next_period_ms, self._gathering.due_ms)
 
     def take_effects(self) -> Effects:
         """Give the gathered commands to their shards if they are due, and return all that the host is to do now."""
@@ -128,7 +128,7 @@ class ShardedEngine(ReplicationEngine):
     # --- following the catalog ---
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
-        """Go on with the shards whose members have changed, and with all of them in a new round or revision."""
+        """Go on with the shards whose members have changed, and with all of them in a new period or revision."""
         is_report_due = False
         for replica in collected.values():
             if replica.has_new_members and replica is not self.home:
@@ -137,8 +137,8 @@ class ShardedEngine(ReplicationEngine):
         if CATALOG_GROUP in collected:
             if is_revised := self._saved.advance(effects):
                 self._requests.set_catalog(self.catalog)
-            if is_revised or self.now_ms >= self._next_round_ms:
-                self._next_round_ms = self.now_ms + self._round_ms
+            if is_revised or self.now_ms >= self._next_period_ms:
+                self._next_period_ms = self.now_ms + self._period_ms
                 self._follow_catalog(effects)
                 is_report_due = True
         if is_report_due:
@@ -168,7 +168,7 @@ class ShardedEngine(ReplicationEngine):
                 self._steer(replica)
                 is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
                 if is_due and steering.hand_to_wanted_leader(replica.raft, placement):
-                    self._handover_ms[shard] = self.now_ms + _PAUSE_ROUNDS * self._round_ms
+                    self._handover_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
 
     def _open(self, placement: Placement, effects: Effects) -> None:
         """Open the replica of a shard: the one on the disk, or an empty one."""
@@ -231,9 +231,9 @@ class ShardedEngine(ReplicationEngine):
     # --- events ---
 
     def _on_ticked(self, event: Ticked) -> None:
-        """Tell the time, and begin a round if one is due."""
+        """Tell the time, and begin a period if one is due."""
         super()._on_ticked(event)
-        if event.now_ms >= self._next_round_ms:
+        if event.now_ms >= self._next_period_ms:
             self._replica(CATALOG_GROUP)
 
     def _on_received(self, event: Received) -> None:

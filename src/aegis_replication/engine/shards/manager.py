@@ -114,7 +114,7 @@ class Manager:
         noted = decisions.note_nodes(decisions.note_settled(catalog, self._survey), raft.configuration, self._survey)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
-        self._due_ms = home.now_ms + self._survey.round_ms
+        self._due_ms = home.now_ms + self._survey.period_ms
         return self._revise(decisions.begin_moves(catalog, self._survey), effects) or self._change_members()
 
     def _may_decide(self) -> bool:
@@ -129,7 +129,7 @@ class Manager:
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
         self._unanswered.clear()
-        self._term, self._survey = term, Survey(self._survey.round_ms, self._home.now_ms)
+        self._term, self._survey = term, Survey(self._survey.period_ms, self._home.now_ms)
 
     def _found(self, effects: Effects) -> bool:
         """Propose the first catalog. A node that was given no settings lets another one lead."""
@@ -138,7 +138,7 @@ class Manager:
             return self._revise(decisions.found(self._founding, raft.configuration, self._survey), effects)
         if self._home.now_ms < self._due_ms:
             return False
-        self._due_ms = self._home.now_ms + 100 * self._survey.round_ms
+        self._due_ms = self._home.now_ms + 100 * self._survey.period_ms
         self._log("the cluster has no shards yet: start this node with [sharding], as at first", True, effects)
         self._home.hand_over()
         return True

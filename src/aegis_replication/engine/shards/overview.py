@@ -11,8 +11,8 @@ from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.planning import HOLDING, Move
 from aegis_replication.shard.reports import ReplicaReport
 
-_MOVE_ROUNDS: Final = 2
-"""About how many rounds the changes of members of one move take, beside the copying."""
+_MOVE_PERIODS: Final = 2
+"""About how many periods the changes of members of one move take, beside the copying."""
 
 
 def describe(catalog: Catalog, survey: Survey, bytes_per_second: int) -> ShardOverview:
@@ -23,7 +23,7 @@ def describe(catalog: Catalog, survey: Survey, bytes_per_second: int) -> ShardOv
     planned = plan_moves(catalog, survey)
     left_bytes = [row.size_bytes - row.copied_bytes for row in moving]
     left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
-    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_ROUNDS * survey.round_ms / 1000.0
+    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_PERIODS * survey.period_ms / 1000.0
     rows = tuple(shards.values())
     return ShardOverview(
         revision=catalog.revision,

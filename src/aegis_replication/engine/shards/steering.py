@@ -27,7 +27,7 @@ def steer(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
         else:
             raft.set_lease(lease_ms)
     except (ChangePending, ChangeRefused):
-        pass  # a member is silent or lags; the next round tries again
+        pass  # a member is silent or lags; the next period tries again
 
 
 def is_outdated(placement: Placement, configuration: Configuration) -> bool:

@@ -7,17 +7,17 @@ from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import ReplicaReport, Report
 
-ANSWER_ROUNDS: Final = 5
-"""A node answers if its last report is younger than so many rounds."""
+ANSWER_PERIODS: Final = 5
+"""A node answers if its last report is younger than so many periods."""
 
 
 class Survey:
     """The reports that came during one leadership. A new leader knows none, and counts all silences from 0."""
 
-    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "reports", "round_ms")
+    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "reports", "period_ms")
 
-    def __init__(self, round_ms: float, now_ms: float) -> None:
-        self.round_ms, self._now_ms = round_ms, now_ms
+    def __init__(self, period_ms: float, now_ms: float) -> None:
+        self.period_ms, self._now_ms = period_ms, now_ms
         # For how long this leader has listened. Time in which its process stood still doesn't count.
         self.age_ms = 0.0
         # By member: `age_ms` at its last report, or when it became known.
@@ -27,11 +27,11 @@ class Survey:
 
     def tick(self, now_ms: float, members: Collection[NodeId]) -> None:
         """Let time pass, and forget the reports of nodes that are silent or no members."""
-        self.age_ms += min(now_ms - self._now_ms, self.round_ms)
+        self.age_ms += min(now_ms - self._now_ms, self.period_ms)
         self._now_ms = now_ms
         self._heard_ms = {node: self._heard_ms.get(node, self.age_ms) for node in members}
         for node in list(self.reports):
-            if node not in members or self.silent_ms(node) >= ANSWER_ROUNDS * self.round_ms:
+            if node not in members or self.silent_ms(node) >= ANSWER_PERIODS * self.period_ms:
                 del self.reports[node]
 
     def add(self, node: NodeId, report: Report) -> None:
@@ -41,7 +41,7 @@ class Survey:
     @property
     def is_complete(self) -> bool:
         """Whether all members have reported, or had the time to."""
-        return self.age_ms >= ANSWER_ROUNDS * self.round_ms or self._heard_ms.keys() <= self.reports.keys()
+        return self.age_ms >= ANSWER_PERIODS * self.period_ms or self._heard_ms.keys() <= self.reports.keys()
 
     def silent_ms(self, node: NodeId) -> float:
         """Return for how long `node` has sent no report."""
