@@ -23,6 +23,7 @@ import msgspec
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.log import Kind, LogWrite, make_entry
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command, join_commands
 from aegis_replication.storage.directory import DirectoryStorage
@@ -121,12 +122,12 @@ async def _catch_up(cluster: LocalProcesses, leader: str, late: str, load: "_Loa
     while True:
         await asyncio.sleep(0.05)
         found = (await asyncio.to_thread(cluster.status, [late]))[late]
-        if found and found["groups"]["1"]["applied_index"] >= before["committed_index"]:
+        if found and home_of(found)["applied_index"] >= before["committed_index"]:
             break
         if time.monotonic() - start > PATIENCE_SECONDS:
             raise SystemExit(f"{late} is still at {found and found['groups']['1']} after {PATIENCE_SECONDS:.0f} s")
     seconds = time.monotonic() - start
-    after, snapshot_index = _group(cluster, leader), found["groups"]["1"]["snapshot_index"]
+    after, snapshot_index = _group(cluster, leader), home_of(found)["snapshot_index"]
     return {
         "goal": before["committed_index"],
         "seconds": round(seconds, 1),
@@ -225,7 +226,7 @@ def _group(cluster: LocalProcesses, name: str) -> dict[str, Any]:
     answer = cluster.status([name], timeout=60.0)[name]
     if answer is None:
         raise SystemExit(f"{name} says nothing: {cluster.nodes[name].last_words()}")
-    group: dict[str, Any] = answer["groups"]["1"]
+    group: dict[str, Any] = home_of(answer)
     return group
 
 

@@ -18,6 +18,7 @@ import msgspec
 
 from aegis_replication.client.client import connect
 from aegis_replication.errors import AegisError
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 
 MEBIBYTE = 1024 * 1024
@@ -101,7 +102,7 @@ def _measure(clients: int, asked: argparse.Namespace) -> dict[str, Any]:
 
 def _groups(cluster: LocalProcesses) -> tuple[int, int]:
     """The highest term, and how many commands the nodes have refused for want of room."""
-    groups = [answer["groups"]["1"] for answer in cluster.status(timeout=30.0).values() if answer]
+    groups = [home_of(answer) for answer in cluster.status(timeout=30.0).values() if answer]
     return max(group["term"] for group in groups), sum(group["commands_refused"] for group in groups)
 
 

@@ -12,7 +12,7 @@ from aegis_replication.arguments import real_number, whole_number
 from aegis_replication.client.client import Client
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, UnknownMember
 from aegis_replication.ids import NodeId
-from aegis_replication.observability.rows import group_of, node_row
+from aegis_replication.observability.rows import home_of, node_row
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -283,7 +283,7 @@ def _require(members: MemberList, node: NodeId) -> MemberRow:
 
 def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
     """Return a member as it describes itself, while nobody leads."""
-    group = group_of(report or {})
+    group = home_of(report or {})
     lacks = [*_lacks(report), "a leader: no majority of the voters is connected"]
     return NodeInfo(
         id=name,
@@ -305,7 +305,7 @@ def _lacks(report: Mapping[str, Any] | None) -> list[str]:
 
 
 def _members_of(report: Mapping[str, Any]) -> set[NodeId]:
-    group = group_of(report)
+    group = home_of(report)
     return {name for kind in ("voters", "learners", "leaving") for name in group.get(kind, ())}
 
 

@@ -18,8 +18,11 @@ from typing import Any
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.errors import AegisError, LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.ids import NodeId
+from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded, ProtocolError, Refused, Unavailable
+from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP, NodeId
+from aegis_replication.management import Describe, ShardOverview, encode_management
+from aegis_replication.observability.rows import home_of
+from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.transport.names import NAMES
 
 _LOOPBACK = "127.0.0.1"
@@ -91,13 +94,25 @@ class Connection:
                 raise Unavailable("the node closed the connection")
             self._received += data
 
-    def ask(self, kind: int, body: bytes = b"", *, group: int = 1, timeout: float | None = None) -> tuple[int, Any]:
-        """Send one request, wait for its reply, and return the reply's status and decoded body."""
+    def ask(
+        self, kind: int, body: bytes = b"", *, group: int | None = None, timeout: float | None = None
+    ) -> tuple[int, Any]:
+        """Send one request to `group`, or else the home group, and return the reply's status and decoded body."""
+        self.send(kind, body, group=group, timeout=timeout)
+        return self.reply()
+
+    def send(self, kind: int, body: bytes = b"", *, group: int | None = None, timeout: float | None = None) -> None:
+        """Send one request as `ask` does, without waiting for its reply."""
+        if group is None:
+            group = CATALOG_GROUP if self.hello.is_sharded else DATA_GROUP
         seconds = self._timeout if timeout is None else timeout
         self._request += 1
         self._deadline = time.monotonic() + seconds
         self.socket.settimeout(seconds)
         self.socket.sendall(wire.encode_request(kind, group, self._request, body))
+
+    def reply(self) -> tuple[int, Any]:
+        """Wait for the reply to the last request, and return its status and decoded body."""
         while True:
             request, status, reply = wire.decode_reply(self._read_packet())
             if request == self._request:
@@ -125,6 +140,26 @@ def ask_status(address: str, *, timeout: float = 2.0, cluster: str = "") -> dict
     if status != wire.OK or not isinstance(answer, dict):
         raise ProtocolError(f"{address} answered status {status} to a status request")
     return answer
+
+
+def ask_overview(address: str, *, timeout: float = 5.0, cluster: str = "") -> ShardOverview:
+    """Return the shards as the catalog's leader at `address` sees them. Raises Unavailable if it doesn't say."""
+    with Connection(address, timeout=timeout, cluster=cluster) as connection:
+        status, answer = connection.ask(wire.MANAGE, encode_management(Describe()))
+    if status != wire.OK:
+        raise Unavailable(f"the node at {address} doesn't lead the catalog any more, or is busy: ask again")
+    return msgspec.convert(answer, ShardOverview)
+
+
+def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
+    """Return the settings that `--shards` stands for on so many local nodes. Raises InvalidArgument."""
+    if shards is None:
+        return None
+    if not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(
+            f"--shards {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
+        )
+    return Sharding(shard_count=shards, replication_factor=min(nodes, Sharding().replication_factor))
 
 
 def free_ports(count: int) -> list[int]:
@@ -257,7 +292,8 @@ class LocalProcesses:
     """A cluster of node processes on this machine, called n1, n2 and so on, each with a directory below `directory`.
 
     `ports` are two for each node, one for clients and one for the other nodes; without them, free ones are chosen.
-    `http_ports` are one for each node's probes, or none.
+    `http_ports` are one for each node's probes, or none. With `sharding` the cluster has shards, and the nodes say that
+    they stand on hosts of their own: n1 on h1, and so on.
     """
 
     def __init__(
@@ -267,6 +303,7 @@ class LocalProcesses:
         count: int = 3,
         ports: Sequence[int] = (),
         http_ports: Sequence[int] = (),
+        sharding: Sharding | None = None,
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
@@ -276,7 +313,7 @@ class LocalProcesses:
         clients = {name: f"{_LOOPBACK}:{chosen[2 * i]}" for i, name in enumerate(names)}
         peers = {name: f"{_LOOPBACK}:{chosen[2 * i + 1]}" for i, name in enumerate(names)}
         http_addresses = {name: f"{_LOOPBACK}:{port}" for name, port in zip(names, http_ports)}
-        self.directory = directory
+        self.directory, self.sharding = directory, sharding
         self.nodes = {
             name: NodeProcess(
                 name,
@@ -286,10 +323,23 @@ class LocalProcesses:
                 peers=peers,
                 http_address=http_addresses.get(name, ""),
                 options=options,
-                environment=environment,
+                environment={**(environment or {}), **self._shard_settings(name)},
                 launcher=launcher,
             )
             for name in names
+        }
+
+    def _shard_settings(self, name: NodeId) -> dict[str, str]:
+        """Return the environment variables that tell the node `name` its host and `sharding`."""
+        if self.sharding is None:
+            return {}
+        return {
+            "AEGIS_NODE__HOST": f"h{name.removeprefix('n')}",
+            "AEGIS_SHARDING__STRATEGY": self.sharding.strategy,
+            "AEGIS_SHARDING__SHARD_COUNT": str(self.sharding.shard_count),
+            "AEGIS_SHARDING__AUTO_REBALANCE": str(self.sharding.auto_rebalance).lower(),
+            "AEGIS_SHARDING__REPLACE_AFTER": str(self.sharding.replace_after_ms),
+            "AEGIS_REPLICATION__REPLICATION_FACTOR": str(self.sharding.replication_factor),
         }
 
     @property
@@ -309,7 +359,7 @@ class LocalProcesses:
             peers={},
             join=",".join(each.client_address for each in self.nodes.values() if each.is_running),
             options=any_node.options,
-            environment=any_node.environment,
+            environment={**any_node.environment, **self._shard_settings(name)},
             launcher=any_node.launcher,
         )
         self.nodes = {**self.nodes, name: node}  # a new dict, since another thread may be iterating over the old one
@@ -344,7 +394,7 @@ class LocalProcesses:
         """Return the node that says it leads in the highest term; None if none does. Each has `timeout` to answer."""
         best: tuple[int, NodeId] | None = None
         for name, answer in self.status(timeout=timeout).items():
-            group = answer["groups"]["1"] if answer else None
+            group = home_of(answer) if answer else None
             if group and group["role"] == "leader" and (best is None or group["term"] > best[0]):
                 best = (group["term"], name)
         return best[1] if best else None
@@ -373,7 +423,7 @@ class LocalProcesses:
             answer = self.status([name])[name]
             if answer is None:
                 continue
-            leader: NodeId | None = answer["groups"]["1"]["leader"]
+            leader: NodeId | None = home_of(answer)["leader"]
             running = sum(each.is_running for each in self.nodes.values())
             if leader is not None or 2 * running <= len(self.nodes):
                 return leader
@@ -381,21 +431,37 @@ class LocalProcesses:
         raise self.with_last_words(Unavailable(f"{name} {said} after {timeout:.0f} s"), name)
 
     def wait_caught_up(self, *, timeout: float = 60.0) -> None:
-        """Wait until every running node has applied the whole log. Raises Unavailable if that takes too long."""
+        """Wait until every running node has applied all its logs. Raises Unavailable if that takes too long."""
         positions: list[str] = []
         for _ in _until(timeout):
             nodes = self.nodes
             answers = {name: answer for name, answer in self.status(nodes).items() if nodes[name].is_running}
-            groups = {name: answer["groups"]["1"] for name, answer in answers.items() if answer}
-            positions = [f"{name} {group['applied_index']}/{group['last_index']}" for name, group in groups.items()]
-            leaders = [group for group in groups.values() if group["role"] == "leader"]
-            if leaders and len(groups) == len(answers):
-                target = max(group["last_index"] for group in leaders)
-                if all(group["applied_index"] == target == group["last_index"] for group in groups.values()):
-                    return
+            positions = list(_lagging(answers))
+            if answers and not positions:
+                return
         raise Unavailable(
             f"some nodes have not caught up after {timeout:.0f} s (entries applied/in the log): {', '.join(positions)}"
         )
+
+    def overview(self) -> ShardOverview | None:
+        """Return the shards as the catalog's leader sees them; None while no leader says."""
+        leader = self.leader()
+        try:
+            return ask_overview(self.nodes[leader].client_address) if leader else None
+        except Unavailable:
+            return None
+
+    def wait_at_rest(self, *, timeout: float = 120.0) -> ShardOverview:
+        """Wait until the catalog's leader hears the running nodes, no shard moves, and each has its wanted leader.
+
+        Raises Unavailable, with the end of all logs, if that takes too long.
+        """
+        for _ in _until(timeout, pause=0.1):
+            overview = self.overview()
+            running = {name for name, node in self.nodes.items() if node.is_running}
+            if overview and overview.is_at_rest and running == {row.node for row in overview.nodes if row.is_answering}:
+                return overview
+        raise self.with_last_words(Unavailable(f"the shards aren't at rest after {timeout:.0f} s"), *self.nodes)
 
     def with_last_words(self, error: AegisError, *names: NodeId) -> AegisError:
         """Return `error` with a note for each of the last lines in the logs of the nodes `names`."""
@@ -425,6 +491,16 @@ class LocalProcesses:
 
     def __exit__(self, *_: object) -> None:
         self.kill_all()
+
+
+def _lagging(answers: Mapping[NodeId, Mapping[str, Any] | None]) -> Iterator[str]:
+    """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
+    yield from (f"{name} gives no answer" for name, answer in answers.items() if answer is None)
+    replicas = [(name, *each) for name, answer in answers.items() if answer for each in answer["groups"].items()]
+    ends = dict(sorted((group, replica["last_index"]) for _, group, replica in replicas if replica["role"] == "leader"))
+    for name, group, replica in replicas:
+        if not replica["applied_index"] == ends.get(group) == replica["last_index"]:
+            yield f"{name} {replica['applied_index']}/{replica['last_index']} of group {group}"
 
 
 def _until(timeout: float, pause: float = 0.02) -> Iterator[None]:

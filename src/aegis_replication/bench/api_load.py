@@ -31,6 +31,7 @@ class ApiLoad:
     async def run(self) -> LoadResult:
         """Warm up, measure, drain, read back."""
         plan, result = self.plan, LoadResult()
+        entries_before = plan.leaders.total("committed_index")
         tasks = [asyncio.create_task(self._work(number)) for number in range(plan.clients)]
         await asyncio.sleep(plan.warmup_seconds)
         self.latencies = array("d")
@@ -43,11 +44,14 @@ class ApiLoad:
         result.generator_cpu = result.generator_cpu_s / result.seconds
         summarise(result, self.latencies)
         self.stopping = True
-        await asyncio.gather(*tasks)
+        calls = sum(await asyncio.gather(*tasks))
+        if not plan.reads:
+            result.commands_per_entry = calls / max(plan.leaders.total("committed_index") - entries_before, 1)
         await self._read_back(result)
         return result
 
-    async def _work(self, number: int) -> None:
+    async def _work(self, number: int) -> int:
+        """Make one call after the other until the load stops, and return how many."""
         plan, client, clock = self.plan, self.client, time.perf_counter
         share = max(plan.keys // plan.clients, 1)
         keys = [f"{number * share + i:012d}" for i in range(share)]
@@ -64,6 +68,7 @@ class ApiLoad:
                 await client.put(key, value)
                 self.acknowledged[key] = value
             self.latencies.append(clock() - started)
+        return count
 
     async def _read_back(self, result: LoadResult) -> None:
         keys = list(self.acknowledged)
@@ -76,7 +81,7 @@ class ApiLoad:
 
 
 async def _run(plan: LoadPlan) -> LoadResult:
-    async with connect(plan.address) as client:
+    async with connect(plan.leaders.first_address) as client:
         gc.collect()
         gc.freeze()
         gc.disable()

@@ -17,6 +17,7 @@ from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.ids import NodeId
 from aegis_replication.link_proxy import LinkProxy
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 
 How: TypeAlias = Literal["kill", "stop", "blackhole"]
@@ -234,7 +235,7 @@ class _Rounds:
         """What each node that answers says of its group. `besides`: one that is not asked, since it may be stopped."""
         asked = [name for name in self._cluster.nodes if name != besides]
         answers = await asyncio.to_thread(self._cluster.status, asked)
-        return {name: answer["groups"]["1"] for name, answer in answers.items() if answer}
+        return {name: home_of(answer) for name, answer in answers.items() if answer}
 
     def figures(self) -> dict[str, Any]:
         """The keys are part of what scripts may rely on."""

@@ -4,7 +4,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,10 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.admin import SetLease, encode_admin
+from aegis_replication.bench.leaders import find_leaders
 from aegis_replication.bench.load import LoadPlan, LoadResult
 from aegis_replication.errors import AegisError, ConfigError
-from aegis_replication.processes import Connection, LocalProcesses, ask_status
+from aegis_replication.processes import Connection, LocalProcesses, ask_status, local_sharding
 
 _MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
 _GENERATOR_BOUND = 0.8
@@ -25,6 +27,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
 
     local: int = 3  # nodes to start on this machine; 0: use `endpoints`
     endpoints: tuple[str, ...] = ()
+    shards: int | None = None  # of the nodes that are started; None: a cluster without shards
     clients: int = 64
     pipeline: int = 1
     value_bytes: int = 256
@@ -43,20 +46,31 @@ def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[
     """Run it and give the figures; raises AegisError when it can't be run or the figures would mean nothing."""
     _validate(bench)
     if not bench.local:
-        return _measure(bench, _leader_of(bench.endpoints), None, say)
+        return measure(bench, None, say)
+    with local_cluster(bench, say) as cluster:
+        return measure(bench, cluster, say)
+
+
+@contextmanager
+def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> Iterator[LocalProcesses]:
+    """Start the nodes of `bench`, yield them when all groups have their leaders, and remove them afterwards."""
+    sharding = local_sharding(bench.shards, bench.local)
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
-        LocalProcesses(Path(directory), count=bench.local, options=("--loop", bench.loop)) as cluster,
+        LocalProcesses(
+            Path(directory), count=bench.local, sharding=sharding, options=("--loop", bench.loop)
+        ) as cluster,
     ):
         say(f"starting {bench.local} nodes under {directory}")
         cluster.start()
-        leader = cluster.wait_leader()
+        cluster.wait_leader()
+        if sharding:
+            cluster.wait_at_rest()
         cluster.wait_caught_up()
         if bench.lease:
-            _switch_lease_on(cluster.nodes[leader].client_address)
-        figures = _measure(bench, cluster.nodes[leader].client_address, cluster, say)
+            _switch_lease_on(cluster.nodes[cluster.wait_leader()].client_address)
+        yield cluster
         cluster.stop()
-        return figures
 
 
 def _switch_lease_on(address: str) -> None:
@@ -84,32 +98,26 @@ def _validate(bench: KvBench) -> None:
         raise ConfigError(f"pipeline = {bench.pipeline}: a session's window is 1,024 commands; try 16")
     if bench.lease and not bench.local:
         raise ConfigError("lease with endpoints: switch it on there first, with `aegis cluster lease on`")
+    if bench.shards is not None and not bench.local:
+        raise ConfigError(
+            "shards with endpoints: that cluster is loaded with the shards that it has; leave --shards out"
+        )
     if not bench.local and not bench.endpoints:
         raise ConfigError("neither local nodes nor endpoints: try --local 3")
 
 
-def _leader_of(endpoints: tuple[str, ...]) -> str:
-    answers = []
-    for endpoint in endpoints:
-        try:
-            answers.append((endpoint, ask_status(endpoint)["groups"]["1"]))
-        except AegisError:
-            continue
-    leaders = [(group["term"], endpoint) for endpoint, group in answers if group["role"] == "leader"]
-    if not leaders:
-        raise ConfigError(f"no leader among {', '.join(endpoints)}: name the endpoints of all nodes")
-    return max(leaders)[1]
-
-
-def _measure(
-    bench: KvBench, address: str, cluster: LocalProcesses | None, say: Callable[[str], None]
+def measure(
+    bench: KvBench, cluster: LocalProcesses | None, say: Callable[[str], None] = lambda _: None
 ) -> dict[str, Any]:
-    before = ask_status(address)
+    """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
+    leaders = find_leaders(cluster.endpoints.split(",") if cluster else bench.endpoints)
+    address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
+    before, terms_before = ask_status(address), leaders.total("term")
     filesystem = before["disk"]["filesystem"]
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
         raise ConfigError(f"the data directory is on {filesystem}, which keeps nothing: name one on a disk with --data")
     plan = LoadPlan(
-        address=address,
+        leaders=leaders,
         clients=bench.clients,
         pipeline=bench.pipeline,
         value_bytes=bench.value_bytes,
@@ -118,12 +126,13 @@ def _measure(
         warmup_seconds=bench.warmup_seconds,
         reads=bench.reads,
     )
-    say(f"loading {address} with {bench.clients} clients for {bench.seconds:g} s")
+    say(f"loading {f'{shards} shards' if shards else address} with {bench.clients} clients for {bench.seconds:g} s")
     load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
     after = ask_status(address)
     if load.keys_wrong:
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
-    return _figures(bench, load, cpu, before, after)
+    elections = leaders.total("term") - terms_before
+    return {**_figures(bench, load, cpu, before, after), "elections": elections, "shards": shards}
 
 
 def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) -> tuple[LoadResult, dict[str, float]]:
@@ -156,10 +165,11 @@ def _figures(
     bench: KvBench, load: LoadResult, cpu: dict[str, float], before: dict[str, Any], after: dict[str, Any]
 ) -> dict[str, Any]:
     thousands = load.operations / 1000.0 or 1.0
-    elections = after["groups"]["1"]["term"] - before["groups"]["1"]["term"]
-    what = "reads_per_second" if bench.reads else "writes_per_second"
+    what, cpu_seconds = "reads" if bench.reads else "writes", sum(cpu.values())
     return {
-        what: round(load.operations / load.seconds, 1),
+        f"{what}_per_second": round(load.operations / load.seconds, 1),
+        f"{what}_per_cpu_second": round(load.operations / cpu_seconds) if cpu_seconds else None,
+        "commands_per_entry": None if bench.reads else round(load.commands_per_entry, 1),
         "operations": load.operations,
         "seconds": round(load.seconds, 3),
         "clients": bench.clients,
@@ -170,15 +180,14 @@ def _figures(
         "p99_ms": load.p99_ms,
         "p999_ms": load.p999_ms,
         "max_ms": load.max_ms,
-        "server_cpu_s_per_1000": round(sum(cpu.values()) / thousands, 5),
+        "server_cpu_s_per_1000": round(cpu_seconds / thousands, 5),
         "server_cpu_s_per_1000_by_node": {name: round(seconds / thousands, 5) for name, seconds in cpu.items()},
-        "server_cpu": round(sum(cpu.values()) / load.seconds, 3),
+        "server_cpu": round(cpu_seconds / load.seconds, 3),
         "generator_cpu": round(load.generator_cpu, 3),
         "generator_cpu_s_per_1000": round(load.generator_cpu_s / thousands, 5),
         "generator_bound": load.generator_cpu > _GENERATOR_BOUND,
         "errors": load.errors,
         "first_error": load.first_error,
-        "elections": elections,
         "leader": after["node"],
         "nodes": bench.local,
         "keys_read_back": load.keys_read_back,

@@ -1,10 +1,9 @@
-"""How many requests a second does a leader answer? A closed-loop generator: one process, raw sockets, no task per
-client.
+"""A closed-loop load generator: one process, raw sockets, no task per client.
 
 Run as `python -m aegis_replication.bench.load` with a msgpack LoadPlan on standard input; it prints a msgpack
 LoadResult.
-Every client has its own connection, session and keys, so the last acknowledged value of each key is known and is read
-back at the end.
+Every client has its own keys, a connection to each leader and a session in each group. So the last acknowledged value
+of each key is known, and is read back at the end.
 """
 
 import gc
@@ -12,17 +11,18 @@ import select
 import sys
 import time
 from array import array
+from collections.abc import Iterable, Iterator
 from secrets import token_bytes
 from struct import Struct as Layout
-from typing import Any
 
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.bench.leaders import Leaders
 from aegis_replication.processes import Connection
+from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
 
-_GROUP = 1
 _KEY_DIGITS = 12
 _REPLY_HEAD_BYTES = 14
 _FILL_BYTES = 1024 * 1024  # of values in one request, before reads are measured
@@ -32,7 +32,7 @@ _SENTINEL = 0x7A7A7A7A7A7A7A7A  # large enough that msgpack takes 8 bytes for it
 class LoadPlan(msgspec.Struct, frozen=True):
     """What to do."""
 
-    address: str  # of the leader
+    leaders: Leaders
     clients: int = 64
     pipeline: int = 1  # requests in flight per client
     value_bytes: int = 256
@@ -55,6 +55,7 @@ class LoadResult(msgspec.Struct):
     generator_cpu: float = 0.0  # share of one core
     errors: int = 0  # replies that were not OK; the first one's text
     first_error: str = ""
+    commands_per_entry: float = 0.0  # over the whole load, with the warm-up
     keys_read_back: int = 0
     keys_wrong: int = 0
     started_at: float = 0.0  # monotonic clock, so that the caller can measure the servers over the same time
@@ -78,7 +79,7 @@ def summarise(result: LoadResult, latencies: "array[float]") -> None:
 class _Template:
     """A request's bytes with the places of its numbers, so that a request costs a few stores and one send."""
 
-    def __init__(self, plan: LoadPlan, session: bytes) -> None:
+    def __init__(self, plan: LoadPlan, session: bytes, shard: Shard) -> None:
         key_mark, value_mark = b"K" * _KEY_DIGITS, b"V" * 8
         if plan.reads:
             body = commands.encode_query(commands.Get(key_mark))
@@ -87,7 +88,7 @@ class _Template:
             value = value_mark + token_bytes(plan.value_bytes - 8)
             body = commands.encode_command(session, _SENTINEL, _SENTINEL, commands.Put(key_mark, value))
             kind = wire.COMMAND
-        self.packet = bytearray(wire.encode_request(kind, _GROUP, 0, body))
+        self.packet = bytearray(wire.encode_request(kind, shard.id, 0, plan.leaders.prefix(shard) + body))
         self.request_at = self.packet.index(_U64.pack(0), wire.LENGTH.size + 5)
         self.sequence_at = self.packet.find(_U64_BIG.pack(_SENTINEL))
         self.floor_at = self.sequence_at + 9
@@ -99,40 +100,36 @@ _U64 = Layout("<Q")
 _U64_BIG = Layout(">Q")
 
 
+class _Link:
+    """One client's connection to one leader."""
+
+    __slots__ = ("buffer", "client", "connection", "packets", "socket", "unsent")
+
+    def __init__(self, client: "_Client", address: str) -> None:
+        self.client = client
+        self.connection = Connection(address, timeout=10.0)
+        self.socket = self.connection.socket
+        self.buffer = b""
+        self.packets: list[bytes] = []  # requests that are made, to be sent together
+        self.unsent = b""  # what the socket had no room for
+
+
 class _Client:
-    """One connection, its session, and what it waits for."""
+    """One client: its keys, where each is sent, and what it waits for. Its sequences run through all groups."""
 
-    __slots__ = (
-        "acknowledged",
-        "buffer",
-        "keys",
-        "next_sequence",
-        "number",
-        "sent_at",
-        "socket",
-        "template",
-        "unsent",
-        "waiting",
-    )
+    __slots__ = ("acknowledged", "keys", "links", "next_sequence", "oldest", "routes", "sent_at", "session")
 
-    def __init__(self, number: int, plan: LoadPlan) -> None:
-        self.number = number
-        session = token_bytes(16)
-        connection = Connection(plan.address, timeout=10.0)
-        if not plan.reads:
-            status, _ = connection.ask(wire.COMMAND, commands.encode_open(session), group=_GROUP)
-            if status != wire.OK:
-                raise SystemExit(f"{plan.address} opens no session (status {status}): is it the leader?")
-        self.socket = connection.socket
-        self.socket.setblocking(False)
-        self.template = _Template(plan, session)
+    def __init__(self, number: int, plan: LoadPlan, shards: ShardMap) -> None:
+        self.session = token_bytes(16)
+        addresses = plan.leaders.addresses
+        self.links = {address: _Link(self, address) for address in set(addresses.values())}
+        routes = {each.id: (self.links[addresses[each.id]], _Template(plan, self.session, each)) for each in shards}
         share = max(plan.keys // plan.clients, 1)
         self.keys = [f"{number * share + i:0{_KEY_DIGITS}d}".encode() for i in range(share)]
-        self.buffer = b""
+        self.routes = [routes[shards.shard_for_key(key).id] for key in self.keys]
         self.next_sequence = 1
-        self.waiting = 0
-        self.unsent = b""  # what the socket had no room for
-        self.sent_at = [0.0] * (plan.pipeline + 1)  # by sequence, modulo what can be in flight
+        self.oldest = 1  # the lowest sequence without an answer
+        self.sent_at = [0.0] * (plan.pipeline + 1)  # by sequence, modulo what can be in flight; 0: answered
         self.acknowledged: dict[bytes, int] = {}  # key -> the sequence last acknowledged for it, which begins its value
 
 
@@ -141,7 +138,9 @@ class Load:
 
     def __init__(self, plan: LoadPlan) -> None:
         self.plan = plan
-        self.clients = [_Client(number, plan) for number in range(plan.clients)]
+        self.shards = plan.leaders.shard_map()
+        self.clients = [_Client(number, plan, self.shards) for number in range(plan.clients)]
+        self.links = {link.socket.fileno(): link for client in self.clients for link in client.links.values()}
         self.latencies = array("d")
         self.result = LoadResult()
         self.poll = select.epoll()
@@ -154,48 +153,60 @@ class Load:
         gc.disable()
         if plan.reads:
             self._fill()
-        poll = self.poll
-        by_descriptor = {client.socket.fileno(): client for client in self.clients}
-        for descriptor in by_descriptor:
-            poll.register(descriptor, select.EPOLLIN)
+        else:
+            self._open_sessions()
+        entries_before = plan.leaders.total("committed_index")
+        for link in self.links.values():
+            link.socket.setblocking(False)
+            self.poll.register(link.socket, select.EPOLLIN)
         for client in self.clients:
-            self._send(client, plan.pipeline)
-        start = time.perf_counter() + plan.warmup_seconds
-        self._until(poll, by_descriptor, start)
+            self._send(client)
+        self._until(time.perf_counter() + plan.warmup_seconds)
         self.latencies = array("d")
         cpu = time.process_time()
         result.started_at = time.monotonic()
         began = time.perf_counter()
-        self._until(poll, by_descriptor, began + plan.seconds)
+        self._until(began + plan.seconds)
         result.seconds = time.perf_counter() - began
         result.ended_at = time.monotonic()
         result.generator_cpu_s = time.process_time() - cpu
         result.generator_cpu = result.generator_cpu_s / result.seconds
         summarise(result, self.latencies)
-        self._drain(poll, by_descriptor)
+        self._drain()
         if not plan.reads:
+            entries = plan.leaders.total("committed_index") - entries_before
+            written = sum(client.oldest - 1 for client in self.clients) - result.errors
+            result.commands_per_entry = written / max(entries, 1)
             self._read_back()
         return result
 
-    def _until(self, poll: "select.epoll", clients: dict[int, _Client], until: float) -> None:
-        wait, clock = poll.poll, time.perf_counter
+    def _open_sessions(self) -> None:
+        """Open each client's session in each group. The requests to one group are under way together."""
+        for shard in self.shards:
+            address, prefix = self.plan.leaders.addresses[shard.id], self.plan.leaders.prefix(shard)
+            connections = [client.links[address].connection for client in self.clients]
+            for client, connection in zip(self.clients, connections, strict=True):
+                connection.send(wire.COMMAND, prefix + commands.encode_open(client.session), group=shard.id)
+            for connection in connections:
+                if (status := connection.reply()[0]) != wire.OK:
+                    raise SystemExit(f"{address} opens no session (status {status}): is it the leader?")
+
+    def _until(self, until: float) -> None:
+        wait, clock, links = self.poll.poll, time.perf_counter, self.links
         while clock() < until:
             for descriptor, events in wait(0.5):
-                client = clients[descriptor]
-                answered = self._serve(client, events)
-                if answered:
-                    self._send(client, answered)
+                link = links[descriptor]
+                self._serve(link, events)
+                self._send(link.client)
 
-    def _send(self, client: _Client, count: int) -> None:
-        template = client.template
-        packet, keys = template.packet, client.keys
+    def _send(self, client: _Client) -> None:
+        """Send requests until the client is `pipeline` ahead of its oldest one without an answer."""
+        keys, end = client.keys, client.oldest + self.plan.pipeline
         now = time.perf_counter()
-        packets = []
-        for _ in range(count):
-            sequence = client.next_sequence
-            client.next_sequence = sequence + 1
-            client.waiting += 1
-            key = keys[sequence % len(keys)]
+        for sequence in range(client.next_sequence, end):
+            position = sequence % len(keys)
+            link, template = client.routes[position]
+            key, packet = keys[position], template.packet
             _U64.pack_into(packet, template.request_at, sequence)
             packet[template.key_at : template.key_at + _KEY_DIGITS] = key
             if not self.plan.reads:
@@ -203,36 +214,41 @@ class Load:
                 _U64_BIG.pack_into(packet, template.floor_at, max(sequence - self.plan.pipeline, 0))
                 _U64.pack_into(packet, template.value_at, sequence)
             client.sent_at[sequence % len(client.sent_at)] = now
-            packets.append(bytes(packet))
-        had_room = not client.unsent
-        client.unsent += packets[0] if count == 1 else b"".join(packets)
-        if had_room and not self._flush(client):
-            self.poll.modify(client.socket, select.EPOLLIN | select.EPOLLOUT)
+            link.packets.append(bytes(packet))
+        client.next_sequence = end
+        for link in client.links.values():
+            if link.packets:
+                had_room = not link.unsent
+                link.unsent += b"".join(link.packets)
+                link.packets.clear()
+                if had_room and not self._flush(link):
+                    self.poll.modify(link.socket, select.EPOLLIN | select.EPOLLOUT)
 
-    def _flush(self, client: _Client) -> bool:
+    def _flush(self, link: _Link) -> bool:
         """Send what the socket takes; says whether that is all. Of large values it seldom is."""
         try:
-            sent = client.socket.send(client.unsent)
+            sent = link.socket.send(link.unsent)
         except BlockingIOError:
             return False
-        client.unsent = client.unsent[sent:]
-        return not client.unsent
+        link.unsent = link.unsent[sent:]
+        return not link.unsent
 
-    def _serve(self, client: _Client, events: int) -> int:
-        """Send and receive what is possible now; how many replies came."""
-        if events & select.EPOLLOUT and self._flush(client):
-            self.poll.modify(client.socket, select.EPOLLIN)
-        return self._receive(client) if events & ~select.EPOLLOUT else 0
+    def _serve(self, link: _Link, events: int) -> None:
+        """Send and receive what is possible now."""
+        if events & select.EPOLLOUT and self._flush(link):
+            self.poll.modify(link.socket, select.EPOLLIN)
+        if events & ~select.EPOLLOUT:
+            self._receive(link)
 
-    def _receive(self, client: _Client) -> int:
-        """Take replies; how many there were."""
-        data = client.socket.recv(1 << 18)
+    def _receive(self, link: _Link) -> None:
+        """Take the replies that have come."""
+        client, data = link.client, link.socket.recv(1 << 18)
         if not data:
             raise SystemExit("the node closed a connection under load")
-        if client.buffer:
-            data = client.buffer + data
+        if link.buffer:
+            data = link.buffer + data
         now = time.perf_counter()
-        position, end, count = 0, len(data), 0
+        position, end = 0, len(data)
         slots = len(client.sent_at)
         while end - position >= _REPLY_HEAD_BYTES:
             size, _, sequence, status = wire.REPLY_HEAD.unpack_from(data, position)
@@ -247,11 +263,11 @@ class Load:
             elif not self.plan.reads:
                 client.acknowledged[client.keys[sequence % len(client.keys)]] = sequence
             self.latencies.append(now - client.sent_at[sequence % slots])
-            count += 1
+            client.sent_at[sequence % slots] = 0.0
             position = after
-        client.buffer = data[position:]
-        client.waiting -= count
-        return count
+        link.buffer = data[position:]
+        while client.oldest < client.next_sequence and not client.sent_at[client.oldest % slots]:
+            client.oldest += 1
 
     def _note_error(self, status: int, body: bytes) -> None:
         if not self.result.errors:
@@ -260,44 +276,45 @@ class Load:
         if self.result.errors > 100 * self.plan.clients:
             raise SystemExit(f"too many errors; the first one: {self.result.first_error}")
 
-    def _drain(self, poll: "select.epoll", clients: dict[int, _Client]) -> None:
+    def _drain(self) -> None:
         deadline = time.perf_counter() + 10.0
-        while any(client.waiting for client in self.clients) and time.perf_counter() < deadline:
-            for descriptor, events in poll.poll(0.2):
-                self._serve(clients[descriptor], events)
+        while any(client.oldest < client.next_sequence for client in self.clients) and time.perf_counter() < deadline:
+            for descriptor, events in self.poll.poll(0.2):
+                self._serve(self.links[descriptor], events)
 
     def _fill(self) -> None:
         """Give every key a value before it is read."""
         value = token_bytes(self.plan.value_bytes)
-        with Connection(self.plan.address, timeout=30.0) as connection:
-            keys = [key for client in self.clients for key in client.keys]
-            at_once = min(max(_FILL_BYTES // self.plan.value_bytes, 1), 1000)
-            for first in range(0, len(keys), at_once):
-                writes = [commands.Put(key, value) for key in keys[first : first + at_once]]
-                command = commands.encode_command(b"", 1, 1, commands.batch(writes))
-                status, answer = connection.ask(wire.COMMAND, command, group=_GROUP)
-                if status != wire.OK:
-                    raise SystemExit(f"the keys can't be filled: status {status}: {answer}")
+        at_once = min(max(_FILL_BYTES // self.plan.value_bytes, 1), 1000)
+        for connection, shard, keys in self._parts((key for client in self.clients for key in client.keys), at_once):
+            command = commands.encode_command(b"", 1, 1, commands.batch([commands.Put(key, value) for key in keys]))
+            status, answer = connection.ask(wire.COMMAND, self.plan.leaders.prefix(shard) + command, group=shard.id)
+            if status != wire.OK:
+                raise SystemExit(f"the keys can't be filled: status {status}: {answer}")
 
     def _read_back(self) -> None:
-        """Is every key's last acknowledged value there? (A later one, sent but unanswered, would be right as well.)"""
-        with Connection(self.plan.address, timeout=30.0) as connection:
-            for client in self.clients:
-                wanted = list(client.acknowledged.items())
-                for first in range(0, len(wanted), 200):
-                    part = wanted[first : first + 200]
-                    query = commands.encode_query(commands.GetMany(tuple(key for key, _ in part)))
-                    status, answer = connection.ask(wire.QUERY, query, group=_GROUP)
-                    if status != wire.OK:
-                        raise SystemExit(f"the keys can't be read back: status {status}: {answer}")
-                    self._compare(part[: len(answer)], answer, client.next_sequence)
+        """Count the keys that hold neither their last acknowledged value nor a later one that was sent."""
+        writers = {key: client for client in self.clients for key in client.acknowledged}
+        for connection, shard, keys in self._parts(writers, 200):
+            query = commands.encode_query(commands.GetMany(tuple(keys)))
+            status, answer = connection.ask(wire.QUERY, self.plan.leaders.prefix(shard) + query, group=shard.id)
+            if status != wire.OK:
+                raise SystemExit(f"the keys can't be read back: status {status}: {answer}")
+            for key, item in zip(keys, answer):  # an answer with large values ends early
+                self.result.keys_read_back += 1
+                found = int.from_bytes(item[0][:8], "little") if item else -1
+                if not writers[key].acknowledged[key] <= found < writers[key].next_sequence:
+                    self.result.keys_wrong += 1
 
-    def _compare(self, part: list[tuple[bytes, int]], answer: list[Any], after: int) -> None:
-        for (_, sequence), item in zip(part, answer, strict=True):
-            self.result.keys_read_back += 1
-            found = int.from_bytes(item[0][:8], "little") if item else -1
-            if not sequence <= found < after:
-                self.result.keys_wrong += 1
+    def _parts(self, keys: Iterable[bytes], size: int) -> Iterator[tuple[Connection, Shard, list[bytes]]]:
+        """Yield the keys in parts of one shard and at most `size`, each with a connection to the shard's leader."""
+        by_shard: dict[Shard, list[bytes]] = {}
+        for key in keys:
+            by_shard.setdefault(self.shards.shard_for_key(key), []).append(key)
+        for shard, own in by_shard.items():
+            with Connection(self.plan.leaders.addresses[shard.id], timeout=30.0) as connection:
+                for first in range(0, len(own), size):
+                    yield connection, shard, own[first : first + size]
 
 
 def main() -> None:

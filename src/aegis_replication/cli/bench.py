@@ -23,6 +23,8 @@ app = App(
 )
 
 _COLUMNS = (
+    "commands_per_entry",
+    "shards",
     "operations",
     "clients",
     "pipeline",
@@ -48,6 +50,7 @@ _COLUMNS = (
     help_epilogue=examples(
         "aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10",
         "aegis bench kv --local 3 --clients 64 --pipeline 16 -o json",
+        "aegis bench kv --local 3 --shards 16",
         "aegis bench kv --local 3 --reads",
         "aegis bench kv --local 3 --reads --lease",
         "aegis bench kv --local 3 --api",
@@ -58,6 +61,7 @@ def kv(
     *,
     local: int | None = None,
     endpoints: str | None = None,
+    shards: int | None = None,
     clients: int = 64,
     pipeline: int = 1,
     value_bytes: int = 256,
@@ -72,10 +76,10 @@ def kv(
     allow_memory: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> int:
-    """Load a cluster from one process that speaks the wire protocol itself, one connection per client, closed loop.
+    """Load a cluster from one process that speaks the wire protocol itself, in a closed loop.
 
     Every write is on the disks of a majority before it is answered, and the last acknowledged value of every key is
-    read back at the end.
+    read back at the end. CPU seconds are those of all local nodes together.
 
     Parameters
     ----------
@@ -84,10 +88,12 @@ def kv(
     endpoints
         The cluster to load: host:port of all its nodes, with commas between. AEGIS_ENDPOINTS is not read here, because
         the load overwrites keys.
+    shards
+        Give the local nodes this many shards. Each client writes to all of them.
     clients
-        Connections, each with one request (or --pipeline of them) under way.
+        Clients, each with a connection to each leader and one request (or --pipeline of them) under way.
     pipeline
-        Requests under way per connection.
+        Requests under way per client.
     value_bytes
         Size of each value.
     keys
@@ -112,6 +118,7 @@ def kv(
     bench = KvBench(
         local=(0 if endpoints else 3) if local is None else local,
         endpoints=tuple(part.strip() for part in (endpoints or "").split(",") if part.strip()),
+        shards=shards,
         clients=clients,
         pipeline=pipeline,
         value_bytes=value_bytes,
@@ -126,8 +133,8 @@ def kv(
         allow_memory=allow_memory,
     )
     figures = run_kv(bench, say)
-    rate = "reads_per_second" if reads else "writes_per_second"
-    print_record(figures, format.output, columns=(rate, *_COLUMNS))
+    what = "reads" if reads else "writes"
+    print_record(figures, format.output, columns=(f"{what}_per_second", f"{what}_per_cpu_second", *_COLUMNS))
     if figures["generator_bound"]:
         say("aegis: generator-bound: the load generator used more than 80 % of a core; the nodes could do more")
     if figures["errors"]:

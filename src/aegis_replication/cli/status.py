@@ -10,7 +10,7 @@ from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_rows, say
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import AegisError
-from aegis_replication.observability.rows import group_of, node_row, summary
+from aegis_replication.observability.rows import home_of, node_row, summary
 from aegis_replication.processes import ask_status
 from aegis_replication.state_machine.member_programs import MIXED_PYTHON, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
@@ -84,10 +84,10 @@ def _by_leader(nodes: list[dict[str, Any]], leader: str | None) -> tuple[list[di
     """Leave out silent nodes that are no members. Return the rest, and the voters that don't know that they are."""
     if leader is None:
         return nodes, []
-    group = next(group_of(node) for node in nodes if node["node"] == leader)
+    group = next(home_of(node) for node in nodes if node["node"] == leader)
     members = _members_of(group)
     known = [node for node in nodes if "error" not in node or node["node"] in members or node["node"] == "?"]
-    said = {node["node"]: group_of(node).get("membership", "voter") for node in known if "error" not in node}
+    said = {node["node"]: home_of(node).get("membership", "voter") for node in known if "error" not in node}
     return known, [voter for voter in group["voters"] if said.get(voter, "voter") != "voter"]
 
 
@@ -105,11 +105,11 @@ def _measure_lag(rows: list[dict[str, Any]], leader: str | None) -> None:
 
 def _apart(nodes: list[dict[str, Any]], leader: str, locked_out: list[str]) -> list[str]:
     """Return a sentence for each node that answers and doesn't follow the leader, or leads a cluster of its own."""
-    own = next(group_of(node) for node in nodes if node["node"] == leader)
+    own = next(home_of(node) for node in nodes if node["node"] == leader)
     members = _members_of(own)
     found = []
     for node in nodes:
-        name, group = node["node"], group_of(node)
+        name, group = node["node"], home_of(node)
         if name == leader or not group:
             continue
         if group["role"] == "leader" and _has_majority(nodes, name):
@@ -155,7 +155,7 @@ def ask_all(addresses: list[str], *, timeout: float, cluster: str = "") -> list[
 
 def _add_silent_members(found: dict[str, dict[str, Any]]) -> None:
     """Add members without a known address. One such member and one silent address belong together."""
-    members = set().union(*(_members_of(group_of(answer)) for answer in found.values()))
+    members = set().union(*(_members_of(home_of(answer)) for answer in found.values()))
     silent = sorted(members - set(found))
     nameless = [answer for answer in found.values() if answer["node"] == "?"]
     if len(silent) == len(nameless) == 1:
@@ -174,7 +174,7 @@ def _ask(address: str, timeout: float, cluster: str) -> dict[str, Any]:
 
 def leader_of(nodes: list[dict[str, Any]]) -> str | None:
     """Return the node that leads in the highest term, if a majority of voters says so."""
-    leaders = [(group["term"], node["node"]) for node in nodes if (group := group_of(node)).get("role") == "leader"]
+    leaders = [(group["term"], node["node"]) for node in nodes if (group := home_of(node)).get("role") == "leader"]
     if not leaders:
         return None
     _, leader = max(leaders)
@@ -183,8 +183,8 @@ def leader_of(nodes: list[dict[str, Any]]) -> str | None:
 
 def _has_majority(nodes: list[dict[str, Any]], leader: str) -> bool:
     """Return whether a majority of the voters that `leader` knows says, in its term, that it leads."""
-    own = next(group_of(node) for node in nodes if node["node"] == leader)
-    said = [(node["node"], group_of(node).get("term"), group_of(node).get("leader")) for node in nodes]
+    own = next(home_of(node) for node in nodes if node["node"] == leader)
+    said = [(node["node"], home_of(node).get("term"), home_of(node).get("leader")) for node in nodes]
     return 2 * sum((voter, own["term"], leader) in said for voter in own["voters"]) > len(own["voters"])
 
 

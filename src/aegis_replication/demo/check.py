@@ -16,6 +16,7 @@ from aegis_replication.demo.records import Record, unicode_records
 from aegis_replication.demo.watch import Leadership, Watch
 from aegis_replication.errors import AegisError, Unavailable
 from aegis_replication.ids import LogIndex, NodeId
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 
 _IN_FLIGHT = 256  # puts under way at once, each one's answer awaited
@@ -179,14 +180,14 @@ class _Load:
     async def _committed(self) -> LogIndex:
         """What the cluster has committed by now, as far as the nodes that answer know."""
         answers = await asyncio.to_thread(self._cluster.status)
-        return max((answer["groups"]["1"]["committed_index"] for answer in answers.values() if answer), default=0)
+        return max((home_of(answer)["committed_index"] for answer in answers.values() if answer), default=0)
 
     async def _wait_reached(self, node: NodeId, index: LogIndex) -> None:
         """Until `node` has applied entry `index`; the load goes on meanwhile."""
         deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
         while time.monotonic() < deadline:
             answer = (await asyncio.to_thread(self._cluster.status))[node]
-            if answer is not None and answer["groups"]["1"]["applied_index"] >= index:
+            if answer is not None and home_of(answer)["applied_index"] >= index:
                 return
             await asyncio.sleep(_SHOW_SECONDS)
         late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")

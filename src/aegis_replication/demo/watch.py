@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication.ids import NodeId
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 
 POLL_SECONDS = 0.04
@@ -72,7 +73,7 @@ class Watch:
             if answer is None or process is None:
                 continue
             self.statuses[name, process.pid] = answer
-            group = answer["groups"]["1"]
+            group = home_of(answer)
             if group["role"] == "leader":
                 leading.append((group["term"], name))
         if leading:

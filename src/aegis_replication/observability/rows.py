@@ -11,7 +11,7 @@ def summary(leader: str | None, troubles: Sequence[str], rows: Sequence[Mapping[
 
 def own_summary(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return the status of the cluster as one node knows it, with a row for that node alone."""
-    leader = group_of(status).get("leader")
+    leader = home_of(status).get("leader")
     troubles = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
     if full := status.get("disk", {}).get("full"):
         troubles.append(f"{status['node']}: {full}")
@@ -24,7 +24,7 @@ def own_summary(status: Mapping[str, Any]) -> dict[str, Any]:
 
 def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
     """Return the row of a node, from what it says of itself."""
-    group, disk = group_of(node), node.get("disk", {})
+    group, disk = home_of(node), node.get("disk", {})
     committed, applied = group.get("committed_index"), group.get("applied_index")
     return {
         "node": node["node"],
@@ -80,7 +80,7 @@ def _role_of(group: Mapping[str, Any]) -> str:
     return role if role == "leader" or membership == "voter" else membership
 
 
-def group_of(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a node says of the data group; empty if it didn't answer."""
-    group: dict[str, Any] = node.get("groups", {}).get("1", {})
-    return group
+def home_of(node: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a node says of its home group, which is the catalog or the only one; empty if it didn't answer."""
+    groups: Mapping[str, dict[str, Any]] = node.get("groups", {})
+    return groups.get("0") or groups.get("1", {})

@@ -14,6 +14,7 @@ import msgspec
 from aegis_replication.client.client import connect
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.link_proxy import LinkProxy
+from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
 from aegis_replication.verify.bank import Bank, BankClient
 from aegis_replication.verify.changes import CLUSTER, trouble_path
@@ -235,7 +236,7 @@ class _Run:
 
     async def _term(self) -> int:
         answers = await asyncio.to_thread(self.cluster.status)
-        return max((answer["groups"]["1"]["term"] for answer in answers.values() if answer), default=0)
+        return max((home_of(answer)["term"] for answer in answers.values() if answer), default=0)
 
     def report(self, judgement: Judgement, not_live: str) -> VerifyReport:
         """The figures of registers."""

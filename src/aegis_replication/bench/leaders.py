@@ -1,0 +1,74 @@
+"""Where a load generator sends each key, and how many entries the leaders have committed."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from aegis_replication import wire
+from aegis_replication.errors import AegisError, ConfigError
+from aegis_replication.ids import DATA_GROUP, GroupId
+from aegis_replication.management import Routes
+from aegis_replication.processes import Connection, ask_status
+from aegis_replication.shard.map import Shard, ShardMap, Strategy
+
+
+class Leaders(msgspec.Struct, frozen=True):
+    """The groups that hold keys, and their leaders. A cluster without shards counts as one shard with all keys."""
+
+    addresses: dict[GroupId, str]  # where clients connect to each group's leader
+    strategy: Strategy = "range"
+    shards: tuple[Shard, ...] = (Shard(DATA_GROUP),)
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the cluster has shards."""
+        return DATA_GROUP not in self.addresses
+
+    @property
+    def first_address(self) -> str:
+        """The address of the first group's leader."""
+        return self.addresses[self.shards[0].id]
+
+    def shard_map(self) -> ShardMap:
+        """Return the map from keys to groups."""
+        return ShardMap(self.strategy, self.shards)
+
+    def prefix(self, shard: Shard) -> bytes:
+        """Return what stands before the body of each command and query to `shard`."""
+        return wire.GENERATION.pack(shard.generation) if self.is_sharded else b""
+
+    def total(self, field: str) -> int:
+        """Ask the leaders for their status, and return the sum of one figure over all groups."""
+        groups = {address: ask_status(address, timeout=30.0)["groups"] for address in set(self.addresses.values())}
+        return sum(groups[address].get(str(group), {}).get(field, 0) for group, address in self.addresses.items())
+
+
+def find_leaders(endpoints: Iterable[str]) -> Leaders:
+    """Return who leads each group. Raises ConfigError if one of the leaders isn't among `endpoints`."""
+    groups: dict[str, dict[str, Any]] = {endpoint: {} for endpoint in endpoints}
+    for endpoint in groups:
+        with suppress(AegisError):
+            groups[endpoint] = ask_status(endpoint)["groups"]
+    claims = sorted(
+        (replica["term"], int(group), endpoint)
+        for endpoint, replicas in groups.items()
+        for group, replica in replicas.items()
+        if replica["role"] == "leader"
+    )
+    addresses = {group: endpoint for _, group, endpoint in claims}  # the highest term counts
+    if DATA_GROUP in addresses:
+        return Leaders({DATA_GROUP: addresses[DATA_GROUP]})
+    routes = _ask_routes(addresses[min(addresses)]) if addresses else None
+    if routes is None or any(shard.id not in addresses for shard in routes.shards):
+        whose = " of some shards" if addresses else ""
+        raise ConfigError(f"no leader{whose} among {', '.join(groups)}: name the endpoints of all nodes")
+    return Leaders({shard.id: addresses[shard.id] for shard in routes.shards}, routes.strategy, tuple(routes.shards))
+
+
+def _ask_routes(address: str) -> Routes | None:
+    """Return the shard map of the node at `address`; None if it knows none yet."""
+    with Connection(address) as connection:
+        status, answer = connection.ask(wire.ROUTES)
+    return msgspec.convert(answer, Routes) if status == wire.OK else None
