@@ -17,6 +17,7 @@ _HOMES = {
     "Database": "local",
     "LocalCluster": "local",
     "restore": "local",
+    "Sharding": "shard.catalog",
     # what it takes and answers
     "KeyValue": "state_machine.commands",
     "Page": "state_machine.commands",

@@ -55,6 +55,7 @@ from aegis_replication.local import LocalCluster as LocalCluster
 from aegis_replication.local import open as open
 from aegis_replication.local import restore as restore
 from aegis_replication.raft import RaftNode as RaftNode
+from aegis_replication.shard.catalog import Sharding as Sharding
 from aegis_replication.state_machine.commands import BatchResult as BatchResult
 from aegis_replication.state_machine.commands import KeyValue as KeyValue
 from aegis_replication.state_machine.commands import Page as Page

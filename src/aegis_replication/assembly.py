@@ -11,19 +11,22 @@ from typing import Any, Protocol, TypeAlias
 
 from aegis_replication import wire
 from aegis_replication.config.settings import NodeConfig
+from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.errors import ConfigError
 from aegis_replication.ids import DATA_GROUP, NodeId
 from aegis_replication.node import Node, NodeOptions
+from aegis_replication.node.beginning import founding_settings
+from aegis_replication.node.cluster_kind import ask_if_sharded
 from aegis_replication.node.figures import node_figures
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.member_programs import describe_commands
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.storage.base import Identity, Storage
-from aegis_replication.storage.directory import DirectoryStorage, holds_data
+from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
+from aegis_replication.storage.directory import DirectoryStorage, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
@@ -41,6 +44,7 @@ async def make_node(config: NodeConfig) -> Node:
     """Return a node as `aegis node start` runs it, on its data directory and with TCP for peers and clients.
 
     It isn't started yet. But its ports are taken, so that it can tell the others which ones the system has chosen.
+    A new node that is to join a cluster waits here until that cluster has said whether it is sharded.
     Raises StorageError when the directory can't be used, and ConfigError for a configuration that can't work.
     """
     founding_refusal = ""
@@ -53,19 +57,23 @@ async def make_node(config: NodeConfig) -> Node:
         )
         if not holds_data(config.node.data):
             raise ConfigError(founding_refusal)
+    raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
     with contextlib.ExitStack() as unless_made:
         # First for a new directory: a start that fails for a port leaves none behind.
         ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
-        storage = open_storage(config.node.data, config.cluster.name, config.node_id, joins=bool(config.cluster.join))
+        is_sharded = not has_identity(config.node.data) and await _begins_sharded(config, shards)
+        storage = open_storage(
+            config.node.data, config.cluster.name, config.node_id, joins=joins, is_sharded=is_sharded
+        )
         unless_made.callback(storage.close)
         clients, peers = ports or await _take_ports(config, unless_made)
         unless_made.pop_all()
     config = config.listening_at(clients=clients.number, peers=peers.number)
     limits = config.wire_limits()
-    machine = SessionMachine(KeyValueMachine(KeyValueLimits(value_bytes=limits.value_bytes)))
-    raft = config.raft_config()
+    value_limits = KeyValueLimits(value_bytes=limits.value_bytes)
+    machine = SessionMachine(KeyValueMachine(value_limits))
     introduction = make_introduction(
-        raft, storage, machine, client_address=config.advertise, peer_address=config.peer_advertise
+        raft, storage, machine, shards, client_address=config.advertise, peer_address=config.peer_advertise
     )
     own = wire.own_hello(config.cluster.name, config.node_id, introduction, limits)
     return Node(
@@ -76,6 +84,8 @@ async def make_node(config: NodeConfig) -> Node:
             consistency_level=config.replication.consistency_level,
             listening_seconds=called_within(config.peer_listen),
             founding_refusal=founding_refusal,
+            shards=shards,
+            shard_limits=value_limits,
         ),
         storage=storage,
         peers=TcpPeerTransport(own, config.peers, listen=peers, random=Random()),
@@ -89,6 +99,14 @@ async def make_node(config: NodeConfig) -> Node:
         ],
         machines={DATA_GROUP: machine},
     )
+
+
+async def _begins_sharded(config: NodeConfig, shards: ShardSettings) -> bool:
+    """Return whether a new directory is for a sharded cluster. Raises ConfigError if a founder's settings are bad."""
+    if config.cluster.join:
+        return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join)
+    shards.check_founding(len(config.peers) + 1)
+    return bool(shards.given)
 
 
 async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> tuple[Port, Port]:
@@ -146,12 +164,17 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
     return made
 
 
-def open_storage(storage: StorageLike, cluster: str, node: NodeId, *, joins: bool = False) -> Storage:
-    """Open the storage that `storage` names. With `joins` a new one is for a node that is to be added to a cluster.
+def open_storage(
+    storage: StorageLike, cluster: str, node: NodeId, *, joins: bool = False, is_sharded: bool = False
+) -> Storage:
+    """Open the storage that `storage` names. One that exists stays what it is.
 
+    A new one is for a node that is to be added to a cluster if `joins`, and for a sharded cluster if `is_sharded`.
     Raises ConfigError, StorageError, DirectoryInUse or WrongIdentity.
     """
-    identity = Identity(cluster, node, secrets.randbits(64), joins=joins)
+    identity = Identity(
+        cluster, node, secrets.randbits(64), FORMAT_SHARDED if is_sharded else FORMAT_FIRST, joins=joins
+    )
     if storage is None or storage == "memory":
         return MemoryStorage(identity)
     if isinstance(storage, str | os.PathLike):
@@ -164,9 +187,16 @@ def open_storage(storage: StorageLike, cluster: str, node: NodeId, *, joins: boo
 
 
 def make_introduction(
-    raft: RaftConfig, storage: Storage, machine: Machine, *, client_address: str, peer_address: str
+    raft: RaftConfig,
+    storage: Storage,
+    machine: Machine,
+    shards: ShardSettings,
+    *,
+    client_address: str,
+    peer_address: str,
 ) -> Introduction:
     """Return what a node says of itself when it starts, on this storage and with this machine."""
+    founding = founding_settings(shards, storage.identity)
     return Introduction(
         incarnation=storage.identity.incarnation,
         client_address=client_address,
@@ -176,4 +206,6 @@ def make_introduction(
         features=wire.FEATURES,
         commands=describe_commands(machine),
         python=platform.python_version(),
+        is_sharded=storage.identity.is_sharded,
+        sharding=founding.describe() if founding else "",
     )

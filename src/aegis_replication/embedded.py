@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -20,6 +21,7 @@ from aegis_replication.assembly import (
     open_storage,
 )
 from aegis_replication.client.local_ports import LocalPort
+from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.ids import DATA_GROUP, NodeId
@@ -29,6 +31,7 @@ from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.state_machine.user_machine import machine_for
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import has_identity
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.base import ClientPort, PeerTransport
@@ -77,7 +80,8 @@ class EmbeddedNode:
 
     Peers with addresses are reached over TCP, those without in this program. `addresses.listen` opens a port for
     clients of other programs, and `http` one for probes and monitoring. That one answers until `stop`, also when the
-    node has failed. `state_machine` is made anew at each start, so give a class rather than an instance.
+    node has failed. `state_machine` is made anew at each start, so give a class rather than an instance. With
+    `shards=None` the caller can only use a single group, and a sharded directory is refused.
     """
 
     def __init__(
@@ -94,11 +98,19 @@ class EmbeddedNode:
         http: str = "",
         insecure: bool = False,
         joins: bool = False,
+        shards: ShardSettings | None = None,
         random: Random | None = None,
     ) -> None:
         self.raft, self.cluster = raft, cluster
         self._addresses = addresses or Addresses()
         self._joins = joins
+        self._shards = shards or ShardSettings()
+        self._is_one_group = shards is None or state_machine is not None
+        if self._shards.given and state_machine is not None:
+            raise ConfigError(
+                "shards beside state_machine: only keys and values can be sharded, a replicated class is one group. "
+                "Leave one of them out, or give the class a cluster of its own"
+            )
         self._http = http
         self.http_port: AdminPort | None = None  # while the node runs, if `http` asks for it
         self.local_ports = default_ports(cluster) if local_ports is None else local_ports
@@ -157,7 +169,7 @@ class EmbeddedNode:
             if other._loop is not None and other._loop.is_closed():
                 other.abandon()
         machine = _machine(self._state_machine)
-        storage = self._kept or open_storage(self._storage, self.cluster, self.id, joins=self._joins)
+        storage = self._kept or self._open_storage()
         if isinstance(storage, MemoryStorage):
             self._kept = storage
         port: Port | None = None  # taken first, since the introduction names the one that the system has chosen
@@ -191,6 +203,20 @@ class EmbeddedNode:
             log.warning("node=%s: insecure: %s: anybody who can connect can read and write all", self.id, self._exposed)
         return node
 
+    def _open_storage(self) -> Storage:
+        """Open the node's storage, or make it. Raises ConfigError if the settings about shards don't fit it."""
+        given = self._storage
+        if not (self._joins or (isinstance(given, str | os.PathLike) and has_identity(given))):
+            self._shards.check_founding(len(self.raft.voters))
+        storage = open_storage(given, self.cluster, self.id, joins=self._joins, is_sharded=bool(self._shards.given))
+        if storage.identity.is_sharded and self._is_one_group:
+            storage.close()
+            raise ConfigError(
+                f"{given} holds shards of keys and values: use aegis.open() without state_machine, or name another "
+                "directory"
+            )
+        return storage
+
     def _on_failed(self, reason: BaseException) -> None:
         """Tell whoever set `on_failed` that the node has ended by itself."""
         if self.on_failed is not None:
@@ -220,7 +246,7 @@ class EmbeddedNode:
         raft = self.raft
         client_address, peer_address = self._advertised(0 if port is None else port.number)
         introduction = make_introduction(
-            raft, storage, machine, client_address=client_address, peer_address=peer_address
+            raft, storage, machine, self._shards, client_address=client_address, peer_address=peer_address
         )
         own = wire.own_hello(self.cluster, self.id, introduction, wire.Limits())
         local_port = MemoryClientPort(own)
@@ -234,6 +260,7 @@ class EmbeddedNode:
                 cluster=self.cluster,
                 introduction=introduction,
                 listening_seconds=called_within(self._peer_listen) if self._peer_listen else 0.0,
+                shards=self._shards,
             ),
             storage=storage,
             peers=self._transport or self._make_transport(own),

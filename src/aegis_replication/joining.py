@@ -9,6 +9,7 @@ from aegis_replication.admin import MemberList
 from aegis_replication.client.client import connect
 from aegis_replication.errors import AegisError, ChangePending, IncompatibleVersion, Retryable, WrongIdentity
 from aegis_replication.node import Node
+from aegis_replication.shard.catalog import CATALOG_VOTERS
 
 log = logging.getLogger("aegis.node")
 
@@ -20,8 +21,8 @@ REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operat
 async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True) -> None:
     """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
 
-    The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up. A node
-    that was removed waits until an operator adds it again.
+    The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
+    catalog has enough voters. A node that was removed waits until an operator adds it again.
 
     Raises IncompatibleVersion if the cluster writes a newer format, and WrongIdentity if the node's directory holds a
     cluster of its own: waiting helps in neither case. Other errors are logged once, and the node asks again: the
@@ -46,11 +47,12 @@ async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True) -
         pause = PAUSE_SECONDS
         try:
             async with connect("aegis://" + ",".join(addresses), cluster=node.options.cluster) as database:
-                _check_format(node, await database.members(timeout=ATTEMPT_SECONDS))
+                members = await database.members(timeout=ATTEMPT_SECONDS)
+                _check_format(node, members)
                 await database.add_node(
                     node.id,
                     node.options.introduction.peer_address,
-                    voter=as_voter,
+                    voter=as_voter and is_vote_free(node, members),
                     incarnation=node.storage.identity.incarnation,
                     wait=False,
                     timeout=ATTEMPT_SECONDS,
@@ -65,6 +67,12 @@ async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True) -
                 log.warning("node=%s: not a member yet, asking again: %s", node.id, error)
         await _wait_member(node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
+
+
+def is_vote_free(node: Node, members: MemberList) -> bool:
+    """Return whether `node` is to vote among `members`. A catalog has few voters; its learners hold shards, too."""
+    voting = [row.node for row in members.members if row.role in ("voter", "joining")]
+    return not node.storage.identity.is_sharded or node.id in voting or len(voting) < CATALOG_VOTERS
 
 
 def _check_format(node: Node, members: MemberList) -> None:

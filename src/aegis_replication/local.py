@@ -17,16 +17,22 @@ from aegis_replication.client.arguments import TIMEOUT_SECONDS
 from aegis_replication.client.calls import why_leaderless
 from aegis_replication.client.client import Client, TcpDialer
 from aegis_replication.client.local_ports import LocalDialer
+from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.embedded import Addresses, EmbeddedNode, LocalPorts, raise_failure
+from aegis_replication.engine.shards.engine import ShardedEngine
 from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
-from aegis_replication.ids import NodeId
+from aegis_replication.ids import CATALOG_GROUP, NodeId
 from aegis_replication.ids import node_id as make_node_id
+from aegis_replication.joining import is_vote_free
 from aegis_replication.loop_thread import LoopThread
 from aegis_replication.node import Node
 from aegis_replication.node.event_streams import BUFFER, EventStream
 from aegis_replication.offline.restoring import Restored
 from aegis_replication.offline.restoring import restore as restore_backup
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.storage.directory import has_identity, read_identity
+from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.memory import MemoryNetwork
 
 SIZE_MAX: Final = 9
@@ -48,6 +54,9 @@ def open(
     own_thread: bool = False,
     insecure: bool = False,
     joins: bool = False,
+    shards: int | Sharding | None = None,
+    host: str = "",
+    zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
     **raft: Any,
 ) -> "Database":
@@ -73,6 +82,14 @@ def open(
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
     * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
       where it listens, as behind the ports of a container.
+
+    To spread the keys of a new cluster over many Raft groups:
+
+    * `shards`: how many, or `Sharding(...)` with all settings; the same on all founders, and on a node that `joins`.
+      With a number, each shard has three replicas, or one on each node while there are fewer. At later starts the
+      directory decides.
+    * `host`, `zone`: where this node stands; the replicas of a shard are spread over both. `host` is this machine's
+      name unless given.
 
     For every node:
 
@@ -104,6 +121,7 @@ def open(
         http=http,
         insecure=insecure,
         joins=joins,
+        shards=shard_arguments(shards, host, zone),
     )
     return Database(member, own_thread=own_thread, timeout=timeout)
 
@@ -171,17 +189,18 @@ class Database(Client):
         port = self._member.http_port
         return "" if port is None else port.address
 
-    def events(self, *, buffer: int = BUFFER) -> EventStream:
+    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
         """Return the events of the node from now on: values of aegis_replication.events.
 
             async for event in db.events():
                 if isinstance(event, LeadershipGained):
                     print("leads in term", event.term)
 
-        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Raises
-        ConfigError before the first start.
+        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Leaders,
+        members and snapshots of single shards are told only with `shards=True`. Raises ConfigError before the first
+        start.
         """
-        return self.node.events(buffer=buffer)
+        return self.node.events(buffer=buffer, shards=shards)
 
     async def wait_failed(self) -> NodeFailed | None:
         """Wait until the node ends; return the error if it ended by itself, or None if the database was closed."""
@@ -290,6 +309,8 @@ class LocalCluster:
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes stand on the hosts h1,
+      h2 and so on, and `leader` is that of the catalog.
     * `timeout`: seconds that a call of its clients may take which names no `timeout` itself.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
@@ -301,6 +322,7 @@ class LocalCluster:
         *,
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
+        shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
         **raft: Any,
@@ -312,20 +334,31 @@ class LocalCluster:
         self._local_ports = LocalPorts()
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
         self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
-        random = Random(seed)
-        names = [f"n{number}" for number in range(1, size + 1)]
-        self._members = {
-            name: EmbeddedNode(
-                RaftConfig(node_id=name, peers=names, **raft),
-                None if directory is None else Path(directory) / name,
-                cluster="local",
-                state_machine=state_machine,
-                network=self._network,
-                local_ports=self._local_ports,
-                random=Random(random.getrandbits(64)),
-            )
-            for name in names
-        }
+        self._directory, self._state_machine, self._raft = directory, state_machine, raft
+        self._random = Random(seed)
+        self._founders = [f"n{number}" for number in range(1, size + 1)]
+        self._members: dict[NodeId, EmbeddedNode] = {}
+        for _ in range(size):
+            self._make_member(shards)
+        while directory is not None and _has_joined(Path(directory) / f"n{len(self._members) + 1}"):
+            self._make_member(shards)
+
+    def _make_member(self, shards: int | Sharding | None) -> NodeId:
+        """Make the node with the next number, without starting it, and return its name."""
+        number = len(self._members) + 1
+        name = f"n{number}"
+        self._members[name] = EmbeddedNode(
+            RaftConfig(node_id=name, peers=self._founders, **self._raft),
+            None if self._directory is None else Path(self._directory) / name,
+            cluster="local",
+            state_machine=self._state_machine,
+            network=self._network,
+            local_ports=self._local_ports,
+            joins=name not in self._founders,
+            shards=shard_arguments(shards, f"h{number}", ""),
+            random=Random(self._random.getrandbits(64)),
+        )
+        return name
 
     # --- life ---
 
@@ -334,6 +367,7 @@ class LocalCluster:
             for name in self._members:
                 await self.start(name)
             await self.wait_leader(timeout=max(self.timeout, START_SECONDS))
+            await self._wait_shard_leaders(max(self.timeout, START_SECONDS))
         except BaseException:
             await self.close()
             raise
@@ -385,7 +419,7 @@ class LocalCluster:
                 while True:
                     self._changed.clear()
                     leader = self.leader
-                    if leader is not None and self._followers(leader) * 2 > len(self._members):
+                    if leader is not None and self._has_majority(leader):
                         return leader
                     await self._changed.wait()
         except TimeoutError:
@@ -393,10 +427,44 @@ class LocalCluster:
             nodes = ", ".join(self.nodes) or "no running node"
             raise Unavailable(f"no leader among {nodes}" + "".join(f"; {each}" for each in said)) from None
 
-    def _followers(self, leader: NodeId) -> int:
-        """Return how many nodes, `leader` included, follow it in its term."""
-        term = self.nodes[leader].replica().raft.term
-        return sum(node.leader == leader and node.replica().raft.term == term for node in self.nodes.values())
+    def _has_majority(self, leader: NodeId) -> bool:
+        """Return whether most voters, `leader` included, follow it in its term."""
+        raft = self.nodes[leader].replica().raft
+        voters = [node for name, node in self.nodes.items() if name in raft.configuration.voters]
+        following = sum(node.leader == leader and node.replica().raft.term == raft.term for node in voters)
+        return 2 * following > len(raft.configuration.voters)
+
+    def _shard_count(self) -> int | None:
+        """Return how many shards the running nodes know; 0 while they are founded, None if the cluster has none."""
+        engines = [node.engine for node in self.nodes.values()]
+        return max((len(each.catalog.placements) for each in engines if isinstance(each, ShardedEngine)), default=None)
+
+    async def _wait_shard_leaders(self, seconds: float) -> None:
+        """Wait until each shard has a leader, if there are shards. Raises Unavailable after `seconds`."""
+        try:
+            async with asyncio.timeout(seconds):
+                while (count := self._shard_count()) is not None:
+                    self._changed.clear()
+                    replicas = [each for node in self.nodes.values() for each in node.engine.replicas.values()]
+                    if 0 < count == len({each.group for each in replicas if each.raft.is_leader} - {CATALOG_GROUP}):
+                        return
+                    await self._changed.wait()
+        except TimeoutError:
+            raise Unavailable(f"not all shards have a leader after {seconds:g} s: see the log 'aegis.node'") from None
+
+    async def add_node(self) -> NodeId:
+        """Start one more node, and return its name when it is a member. Shards move to it afterwards, by themselves.
+
+            name = await cluster.add_node()  # "n4"
+
+        Raises what `Client.add_node` raises.
+        """
+        async with self.client() as db:
+            members = await db.members()
+            node = await self.start(self._make_member(self._shard_count()))
+            # A member needs an address. Nobody dials this one: the network in memory finds nodes by name.
+            await db.add_node(node.id, f"{node.id}.invalid:1", voter=is_vote_free(node, members))
+        return node.id
 
     # --- faults ---
 
@@ -406,10 +474,10 @@ class LocalCluster:
         started = await member.start()
         configuration = started.replica().raft.configuration
         founders = configuration.founders or configuration.voters
-        if founders and set(founders) != self._members.keys():
+        if founders and set(founders) != set(self._founders):
             await member.stop()
             raise WrongIdentity(
-                f"size = {len(self._members)}: the cluster in this directory began with {len(founders)} nodes "
+                f"size = {len(self._founders)}: the cluster in this directory began with {len(founders)} nodes "
                 f"({', '.join(founders)}): give that size, or another directory"
             )
         started.observe(lambda change: self._changed.set())
@@ -452,3 +520,9 @@ class LocalCluster:
         if member is None:
             raise InvalidArgument(f"there is no node {node!r} here, only {', '.join(self._members)}")
         return member
+
+
+def _has_joined(path: Path) -> bool:
+    """Return whether `path` is the data directory of a node that was added to its cluster."""
+    identity = read_identity(RealFiles(), str(path)) if has_identity(path) else None
+    return identity is not None and identity.joins

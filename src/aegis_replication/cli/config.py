@@ -13,6 +13,7 @@ from aegis_replication.cli.output import as_word, print_bytes, print_json, print
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.settings import NodeConfig, Row
 from aegis_replication.errors import ConfigError
+from aegis_replication.storage.directory import has_identity
 
 app = App(
     name="config",
@@ -62,6 +63,8 @@ def check(file: File = None, /) -> None:
     if file is None:
         raise ConfigError("no configuration file: name one, or set AEGIS_CONFIG")
     settings = load_config(file)
+    if settings.cluster.peers and not has_identity(settings.node.data):
+        settings.shard_settings().check_founding(len(settings.peers) + 1)
     for note in settings.notes():
         say(f"aegis: {file}: {note}")
     say(f"aegis: {file} is good: node {settings.node_id} of cluster {settings.cluster.name}")

@@ -69,6 +69,9 @@ def start(
     peer_advertise: str | None = None,
     peers: str | None = None,
     join: str | None = None,
+    shards: int | None = None,
+    host: str | None = None,
+    zone: str | None = None,
     http: str | None = None,
     learner: Annotated[bool | None, Parameter(negative=())] = None,
     priority: int | None = None,
@@ -102,6 +105,12 @@ def start(
         them: leave it out, and a disk that went missing is noticed.
     join
         Instead of --peers, a new node's: client addresses of a cluster that is to add it, HOST:PORT,...
+    shards
+        With --peers: spread the keys of the new cluster over so many shards. Give all founders the same number.
+    host
+        The machine that this node runs on; else its host name. Replicas of a shard are spread over hosts.
+    zone
+        The rack or zone that this node stands in. Replicas of a shard are spread over zones.
     http
         Where probes and Prometheus connect, such as 127.0.0.1:7482; nowhere unless given.
     learner
@@ -138,6 +147,9 @@ def start(
             "node.peer_listen": peer_listen,
             "node.advertise": advertise,
             "node.peer_advertise": peer_advertise,
+            "sharding.shard_count": shards,
+            "node.host": host,
+            "node.zone": zone,
             "node.http": http,
             "node.learner": learner,
             "node.loop": loop,

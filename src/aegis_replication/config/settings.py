@@ -6,6 +6,14 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from aegis_replication.config.sharding import (
+    FACTOR_MAX,
+    LABEL_CHARACTERS_MAX,
+    REPLACE_AFTER_MS_MAX,
+    REPLACE_AFTER_MS_MIN,
+    ShardSettings,
+    site_of,
+)
 from aegis_replication.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
@@ -63,6 +71,15 @@ class NodeSection(_Section, frozen=True):
     http: Annotated[
         str, _about("where probes and Prometheus connect; empty: nowhere", examples=["'127.0.0.1:7482'"])
     ] = ""
+    host: Annotated[
+        str,
+        _about(
+            "replicas of a shard are spread over hosts; empty: this machine's name", max_length=LABEL_CHARACTERS_MAX
+        ),
+    ] = ""
+    zone: Annotated[
+        str, _about("replicas of a shard are spread over zones, such as racks", max_length=LABEL_CHARACTERS_MAX)
+    ] = ""
     learner: Annotated[bool, _about("join as a learner, for good, and not as a voter")] = False
     loop: Annotated[
         Literal["auto", "uvloop", "asyncio"], _about("the event loop; auto: uvloop where it is installed")
@@ -77,7 +94,7 @@ class NodeSection(_Section, frozen=True):
 class ReplicationSection(_Section, frozen=True):
     """[replication]: how many copies, and when a write counts."""
 
-    replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=99)] = 3
+    replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=FACTOR_MAX)] = 3
     consistency_level: Annotated[
         Literal["one", "quorum", "all"],
         _about("of clients that name none: which state reads show, and who must have a write"),
@@ -101,11 +118,22 @@ RaftSection: Final[Any] = msgspec.defstruct(
 
 
 class ShardingSection(_Section, frozen=True):
-    """[sharding]: how data is spread."""
+    """[sharding]: how data is spread. Any of its keys makes a new cluster a sharded one."""
 
     strategy: Annotated[Literal["hash", "range"], _about("how keys find their shard")] = "hash"
-    shard_count: Annotated[int, _unit("shards", "shards at first start", ge=1, le=65_536)] = 16
-    auto_rebalance: Annotated[bool, _about("move shards by themselves")] = True
+    shard_count: Annotated[
+        int, _unit("shards", "shards of a new cluster; it has none unless a key of [sharding] is set", ge=1, le=65_536)
+    ] = 16
+    auto_rebalance: Annotated[bool, _about("move replicas and leaders until they are balanced")] = True
+    replace_after: Annotated[
+        int,
+        _unit(
+            "ms",
+            "silence after which a node's replicas are made anew elsewhere",
+            ge=REPLACE_AFTER_MS_MIN,
+            le=REPLACE_AFTER_MS_MAX,
+        ),
+    ] = 300_000
 
 
 class LimitsSection(_Section, frozen=True):
@@ -127,7 +155,17 @@ ALIASES: Final = {
     "raft.election_timeout_min_ms": "raft.election_timeout_min",
     "raft.election_timeout_max_ms": "raft.election_timeout_max",
     "raft.heartbeat_interval_ms": "raft.heartbeat_interval",
+    "sharding.replace_after_ms": "sharding.replace_after",
 }
+
+_SHARDING_FIELDS: Final = {
+    "sharding.strategy": "strategy",
+    "sharding.shard_count": "shard_count",
+    "sharding.auto_rebalance": "auto_rebalance",
+    "sharding.replace_after": "replace_after_ms",
+    "replication.replication_factor": "replication_factor",
+}
+"""By key: the field of `Sharding` that it sets."""
 
 
 def settings() -> Iterator[tuple[str, str, str, Meta]]:
@@ -213,6 +251,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         """What the consensus of this node is made with."""
         return RaftConfig(node_id=self.node_id, peers=self.peers, **msgspec.structs.asdict(self.raft))
 
+    def shard_settings(self) -> ShardSettings:
+        """Return what this node is told about shards. Only a key of [sharding] asks for them."""
+        rows = [row for row in self.rows() if row.key in _SHARDING_FIELDS and row.origin != DEFAULT]
+        is_asked = any(row.key.startswith("sharding.") for row in rows)
+        given = {_SHARDING_FIELDS[row.key]: row.value for row in rows} if is_asked else {}
+        return ShardSettings(given, site_of(self.node.host, self.node.zone))
+
     def wire_limits(self) -> Limits:
         """The packets' limits that follow from the largest value."""
         value = self.limits.value_bytes
@@ -238,11 +283,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     def notes(self) -> list[str]:
         """What an operator should know about this configuration: one line each, for the log and the status."""
         lines = []
-        without_effect = [
-            key for key in self.origins if key.startswith("sharding.") or key == "replication.replication_factor"
-        ]
-        if without_effect:
-            lines.append(f"no effect yet: {', '.join(sorted(without_effect))} (one shard, all of it on every node)")
+        if not self.shard_settings().given and "replication.replication_factor" in self.origins:
+            lines.append("no effect: replication.replication_factor counts only beside [sharding], for a new cluster")
         open_to_others = [(key, address) for key, address in exposed(self) if key != "node.http"]
         if ("node.http", self.node.http) in exposed(self):
             lines.append(

@@ -1,20 +1,30 @@
 """What a node starts from: the options given to it, and what each of its groups finds on the disk."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import partial
+from random import Random
 
 import msgspec
 
+from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.consensus.recovery import is_unused
+from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.shards.engine import ShardedEngine
+from aegis_replication.engine.shards.specs import ShardOptions
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.errors import ConfigError
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
+from aegis_replication.node.clock import now_ms
+from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.base import DurableMachine, Machine
-from aegis_replication.storage.base import Storage
+from aegis_replication.state_machine.catalog import catalog_machine, shard_machine
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.storage.base import Identity, Storage
 
 
 class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,14 +37,45 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: str = "quorum"  # for clients that name none
     founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster
+    shards: ShardSettings = ShardSettings()
+    shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
+
+
+def make_engine(
+    options: NodeOptions,
+    storage: Storage,
+    machines: Mapping[GroupId, Machine],
+    found: Mapping[GroupId, RecoveredGroup],
+    random: Random,
+) -> ReplicationEngine:
+    """Return the engine of a node whose disk holds `found`. Raises ConfigError for settings that can't work.
+
+    It has a replica for each of `machines`. On a sharded directory it has the catalog and shards instead.
+    """
+    node, remember = options.config.node_id, options.remember_events
+    if not storage.identity.is_sharded:
+        groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
+        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), remember=remember)
+    options.shards.check_values()
+    make_machine = partial(shard_machine, options.shard_limits)
+    groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
+    for shard in found.keys() - {CATALOG_GROUP}:
+        groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
+    shards = ShardOptions(founding_settings(options.shards, storage.identity), options.shards.site, make_machine)
+    return ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+
+
+def founding_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:
+    """Return the settings with which the node of this directory would found shards; None if it founds none."""
+    return shards.sharding if identity.is_sharded and not identity.joins else None
 
 
 def group_spec(
     options: NodeOptions, storage: Storage, group: GroupId, machine: Machine, found: RecoveredGroup | None
 ) -> GroupSpec:
-    """Return what the replica of `group` starts from. `found` is what the disk holds of the group, if anything.
+    """Return what the replica of a group starts from whose founders are the node's peers.
 
-    Raises ConfigError for a founder without data that must not found a cluster.
+    `found` is what the disk holds of it. Raises ConfigError for a founder without data that must not found a cluster.
     """
     config = options.config
     recovered = found or RecoveredGroup(HardState(), NOTHING, [])
@@ -45,6 +86,18 @@ def group_spec(
     bootstrap = None if identity.joins else Configuration(config.voters)
     if bootstrap is not None and _holds_only_other_bootstrap(recovered, bootstrap):
         recovered = RecoveredGroup(HardState(), NOTHING, [])
+    return _stored_spec(options, storage, group, machine, recovered, bootstrap)
+
+
+def _stored_spec(
+    options: NodeOptions,
+    storage: Storage,
+    group: GroupId,
+    machine: Machine,
+    recovered: RecoveredGroup,
+    bootstrap: Configuration | None = None,
+) -> GroupSpec:
+    """Return what the replica of `group` starts from, with the snapshot that `recovered` names."""
     pieces: Iterable[bytes] | None = None
     snapshot_bytes = 0
     if recovered.snapshot is not None:
@@ -54,7 +107,7 @@ def group_spec(
             snapshot_bytes = file.size
             file.close()
     return GroupSpec(
-        config,
+        options.config,
         machine,
         recovered,
         bootstrap=bootstrap,

@@ -23,10 +23,10 @@ class Drain:
     async def run(self, timeout_seconds: float) -> bool:
         """Hand over all groups. Returns whether the node leads none, after `timeout_seconds` at the latest."""
         self.has_begun = True
+        self._queue_event(LeavingSoon())  # also if it leads nothing: no shard is handed to it from now on
         if not self.is_leading:
             return True
         self._ended = asyncio.get_running_loop().create_future()
-        self._queue_event(LeavingSoon())
         try:
             async with asyncio.timeout(timeout_seconds):
                 await self._ended

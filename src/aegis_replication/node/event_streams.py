@@ -17,9 +17,12 @@ from aegis_replication.events import (
     LeaderChanged,
     LeadershipGained,
     LeadershipLost,
+    MembersChanged,
     NodeEvent,
+    SnapshotInstalled,
+    SnapshotMade,
 )
-from aegis_replication.ids import GroupId, NodeId, Term
+from aegis_replication.ids import DATA_GROUP, FIRST_SHARD, GroupId, NodeId, Term
 
 BUFFER: Final = 256
 """How many unread events a stream keeps by default. When one more comes, the oldest is dropped."""
@@ -32,8 +35,9 @@ class EventStream:
     subscription earlier, close the stream or drop the last reference to it.
     """
 
-    def __init__(self, buffer: int) -> None:
-        self._buffer = buffer
+    def __init__(self, buffer: int, *, shards: bool = False) -> None:
+        """With `shards` the stream also gets the routine events of single shards."""
+        self._buffer, self._has_shards = buffer, shards
         self._condition = threading.Condition()  # held for a few instructions only
         self._events: deque[NodeEvent] = deque()
         self._missed = 0  # events dropped since the reader was last told of any
@@ -46,6 +50,8 @@ class EventStream:
             if self._is_closed:
                 return
             for event in events:
+                if not self._has_shards and _is_routine_of_shards(event):
+                    continue
                 if len(self._events) == self._buffer:
                     self._events.popleft()
                     self._missed += 1
@@ -114,6 +120,16 @@ class EventStream:
                 self._condition.wait()
 
 
+def _is_routine_of_shards(event: NodeEvent) -> bool:
+    """Return whether `event` is about a shard's leader or members, or about a snapshot in a sharded cluster."""
+    if isinstance(event, SnapshotMade | SnapshotInstalled):
+        return event.group != DATA_GROUP
+    return (
+        isinstance(event, LeadershipGained | LeadershipLost | LeaderChanged | MembersChanged)
+        and event.group >= FIRST_SHARD
+    )
+
+
 def _is_in_loop() -> bool:
     """Return whether the caller runs in an event loop."""
     try:
@@ -138,11 +154,11 @@ class EventStreams:
         self._leaders: dict[GroupId, tuple[Term, NodeId | None]] = {}
         self._is_closed = False
 
-    def subscribe(self, buffer: int) -> EventStream:
+    def subscribe(self, buffer: int, *, shards: bool = False) -> EventStream:
         """Return a stream of the events from now on. Raises InvalidArgument if `buffer` isn't a positive number."""
         if type(buffer) is not int or buffer < 1:
             raise InvalidArgument(f"buffer = {buffer!r}: give a number of events, such as {BUFFER}")
-        stream = EventStream(buffer)
+        stream = EventStream(buffer, shards=shards)
         if self._is_closed:
             stream.close()
         self._streams.add(stream)
@@ -167,6 +183,10 @@ class EventStreams:
             events.append(LeadershipGained(change.group, term))
         if events:
             self.tell(events)
+
+    def forget(self, shard: GroupId) -> None:
+        """Forget who leads a shard that has left this node."""
+        self._leaders.pop(shard, None)
 
     def close(self) -> None:
         """Close all streams, because the node has stopped. A stream that is made later ends at once."""

@@ -8,7 +8,7 @@ from typing import Any
 from aegis_replication.engine.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication.events import ClockLeapt, MembersChanged
 from aegis_replication.histogram import LONG_SECONDS, Histogram
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import CATALOG_GROUP, FIRST_SHARD, GroupId, NodeId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.node.event_streams import EventStreams
 
@@ -19,8 +19,9 @@ class News:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
     # fmt: off
-    __slots__ = ("_leaders", "_members", "_node", "_without_members", "elections", "leader_changes", "loop_lag",
-                 "observers", "requests", "snapshot_durations", "snapshot_failures", "streams", "written_bytes")
+    __slots__ = ("_leaders", "_members", "_node", "_without_members", "all_elections", "elections", "leader_changes",
+                 "loop_lag", "observers", "requests", "snapshot_durations", "snapshot_failures", "streams",
+                 "written_bytes")
     # fmt: on
 
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
@@ -36,6 +37,7 @@ class News:
         # By group: in how many elections this node was a candidate, and how often it has seen a new leader.
         self.elections: Counter[GroupId] = Counter()
         self.leader_changes: Counter[GroupId] = Counter()
+        self.all_elections = 0  # also in shards that are freed
         self._leaders: dict[GroupId, NodeId] = {}
         # By group: what was last reported of its members.
         self._members: dict[GroupId, tuple[Any, ...]] = {}
@@ -78,11 +80,12 @@ class News:
         """Count elections and new leaders, and log the change of role."""
         if change.role == "candidate":
             self.elections[change.group] += 1
+            self.all_elections += 1
         if change.leader is not None and change.leader != self._leaders.get(change.group):
             self.leader_changes[change.group] += 1
             self._leaders[change.group] = change.leader
         log.log(
-            logging.WARNING if change.is_alarming else logging.INFO,
+            logging.WARNING if change.is_alarming else _routine_level(change.group),
             "group=%d node=%s term=%d role=%s leader=%s: %s",
             change.group,
             self._node,
@@ -103,7 +106,8 @@ class News:
         self._members[change.group] = shown
         if before is not None and before[0] != named:  # the members at a node's start are no event for programs
             self.streams.tell([MembersChanged(change.group, change.index, *named)])
-        log.info(
+        log.log(
+            _routine_level(change.group),
             "group=%d node=%s index=%d voters=%s outgoing=%s learners=%s lease_ms=%d: %s",
             change.group,
             self._node,
@@ -117,7 +121,8 @@ class News:
 
     def log_snapshot(self, what: str, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> None:
         """Log that a snapshot is on the disk. `what` says how it came there."""
-        log.info(
+        log.log(
+            logging.DEBUG if group == CATALOG_GROUP else logging.INFO,  # the catalog is saved at each revision
             "group=%d node=%s term=%d index=%d size_bytes=%d: %s",
             group,
             self._node,
@@ -126,3 +131,15 @@ class News:
             size_bytes,
             what,
         )
+
+    def on_freed(self, shard: GroupId) -> None:
+        """Log that the disk holds nothing of a shard any more, and forget the shard."""
+        log.info("group=%d node=%s: freed its replica: the shard has moved away", shard, self._node)
+        for table in (self.elections, self.leader_changes, self._leaders, self._members):
+            table.pop(shard, None)
+        self.streams.forget(shard)
+
+
+def _routine_level(group: GroupId) -> int:
+    """Return the level of lines about roles and members. Shards are many, and the catalog's leader logs their moves."""
+    return logging.DEBUG if group >= FIRST_SHARD else logging.INFO

@@ -20,22 +20,26 @@ from aegis_replication.engine.events import (
     Persisted,
     Received,
     Requested,
+    SnapshotsDropped,
 )
 from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.shards.engine import ShardedEngine
 from aegis_replication.engine.turn import Turn
 from aegis_replication.errors import DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
-from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
+from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import LogWrite
+from aegis_replication.management import ShardOverview
 from aegis_replication.node.backup_work import BackupWork
-from aegis_replication.node.beginning import NodeOptions, close_machines, differing_peers, group_spec
+from aegis_replication.node.beginning import NodeOptions, close_machines, differing_peers, make_engine
+from aegis_replication.node.catalog_news import STAYS_UNSHARDED, CatalogNews
 from aegis_replication.node.client_ports import PortHandler, reply_all
 from aegis_replication.node.clock import now_ms, now_seconds
 from aegis_replication.node.drain import Drain
 from aegis_replication.node.event_streams import BUFFER, EventStream
 from aegis_replication.node.log_work import LogWork
 from aegis_replication.node.news import News
-from aegis_replication.node.probes import Checks, Phase, Readiness, liveness_checks, node_status
+from aegis_replication.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
 from aegis_replication.node.snapshot_work import SnapshotWork
 from aegis_replication.node.turn_host import TurnHost
 from aegis_replication.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
@@ -100,6 +104,7 @@ class Node:
         self._stopping: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
         self._readiness = Readiness()
+        self._catalog_news: CatalogNews | None = None  # on a node of a sharded cluster
         self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
         self._next_warning_at = 0.0  # when the log may warn again that the event loop stood still
         self.turns = 0
@@ -125,23 +130,20 @@ class Node:
             on_failed=self._fail,
             on_room=self._queue_event,
         )
-        self._snapshot_work = SnapshotWork(self.id, self.storage, self._loop, answer=self._queue_event, news=self.news)
+        self._snapshot_work = SnapshotWork(
+            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, news=self.news
+        )
         self._backup_work = BackupWork(self.storage, self._loop)
         self._phase = Phase.READING
         with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
             recovered = await self._loop.run_in_executor(reader, self.storage.recover)
         for note in self.storage.notes:
             log.warning("%s", note)
-        self.engine = ReplicationEngine(
-            node=self.id,
-            groups={
-                group: group_spec(self.options, self.storage, group, machine, recovered.get(group))
-                for group, machine in self._machines.items()
-            },
-            random=self._random,
-            now_ms=now_ms(),
-            remember=self.options.remember_events,
-        )
+        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
+        if isinstance(self.engine, ShardedEngine):
+            self._catalog_news = CatalogNews(self.engine, self.options.shards)
+        elif self.options.shards.given:
+            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
         self._host = TurnHost(
             self.engine,
             peers=self.peers,
@@ -151,7 +153,7 @@ class Node:
             snapshot_work=self._snapshot_work,
         )
         self._turn = Turn(self.engine, self._host)
-        if difference := differing_peers(self.options.config, self.engine.replicas.values()):
+        if difference := differing_peers(self.options.config, [self.engine.home]):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self._phase = Phase.RUNNING
@@ -339,6 +341,13 @@ class Node:
         self._turn.from_disk.extend([Persisted(write.group, write.number) for write in writes])
         self._schedule_turn()
 
+    def _on_snapshot_answer(self, event: Event) -> None:
+        """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
+        if isinstance(event, SnapshotsDropped):
+            self.news.on_freed(event.group)
+            self._readiness.forget(event.group)
+        self._queue_event(event)
+
     def _queue_event(self, event: Event) -> None:
         """Handle `event` in the next turn."""
         self._turn.from_disk.append(event)
@@ -375,6 +384,8 @@ class Node:
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
         self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
         self._drain.end_if_handed_over()
+        if self._catalog_news is not None:
+            self._catalog_news.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
 
@@ -413,32 +424,36 @@ class Node:
 
     # --- what the node shows ---
 
-    def replica(self, group: GroupId = DATA_GROUP) -> Replica:
-        """Return this node's replica of `group`."""
-        return self.engine.replicas[group]
+    def replica(self, group: GroupId | None = None) -> Replica:
+        """Return this node's replica of `group`; without one, of its home group: the only group, or the catalog."""
+        return self.engine.home if group is None else self.engine.replicas[group]
+
+    def shard_overview(self) -> ShardOverview | None:
+        """Return the cluster's shards and nodes; None unless this node leads a catalog and has heard the others."""
+        return self.engine.manager.overview() if self.is_leader and isinstance(self.engine, ShardedEngine) else None
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads the data group, as far as it knows."""
+        """Whether this node leads its home group, as far as it knows."""
         return self._phase is Phase.RUNNING and self.replica().raft.is_leader
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader of the data group, as far as this node knows."""
+        """The leader of the home group, as far as this node knows."""
         return self.replica().raft.leader
 
     def observe(self, observer: Callable[[Any], None]) -> None:
         """Call `observer` with every RoleChanged from now on."""
         self.news.observers.append(observer)
 
-    def events(self, *, buffer: int = BUFFER) -> EventStream:
+    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
         """Return a stream of what changes on this node from now on: values of `aegis_replication.events`.
 
         Read it with `async for`, or with plain `for` in a thread without an event loop. It ends when the node stops.
         The node never waits for a reader: beyond `buffer` unread events the oldest are dropped, and EventsMissed says
-        how many.
+        how many. Leaders, members and snapshots of single shards are told only with `shards=True`.
         """
-        return self.news.streams.subscribe(buffer)
+        return self.news.streams.subscribe(buffer, shards=shards)
 
     @property
     def has_started(self) -> bool:
@@ -457,9 +472,9 @@ class Node:
 
     def readiness(self) -> Checks:
         """Return whether clients should be sent to this node."""
-        replicas = self.engine.replicas.values() if self.has_started else ()
-        checks = self._readiness.check_node(self._phase, replicas, is_draining=self._drain.has_begun)
-        return checks | self.liveness() if self._phase is Phase.RUNNING else checks
+        if self._phase is not Phase.RUNNING:
+            return {"running": NOT_RUNNING[self._phase]}
+        return self._readiness.check_node(self.engine, is_draining=self._drain.has_begun) | self.liveness()
 
     def status(self) -> dict[str, Any]:
         """Return what operators want to know of a started node, as plain values."""
@@ -475,6 +490,6 @@ class Node:
                 "turns": self.turns,
                 "slow_turns": self.slow_turns,
                 "protocol_errors": self.protocol_errors,
-                "elections": self.news.elections.total(),
+                "elections": self.news.all_elections,
             },
         )

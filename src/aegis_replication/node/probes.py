@@ -5,7 +5,7 @@ All of it is computed when somebody asks, never during a turn.
 
 import asyncio
 import platform
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Final, TypeAlias
 
@@ -16,8 +16,10 @@ from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.follower import Follower
 from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.shards.engine import ShardedEngine
 from aegis_replication.ids import GroupId, LogIndex, NodeId
 from aegis_replication.node.beginning import NodeOptions
+from aegis_replication.node.catalog_news import DECOMMISSIONED, is_decommissioned
 from aegis_replication.storage.base import Storage
 from aegis_replication.transport.base import PeerTransport
 
@@ -40,7 +42,7 @@ class Phase(Enum):
     STOPPED = auto()
 
 
-_NOT_RUNNING: Final = {
+NOT_RUNNING: Final = {
     Phase.NEW: "has not started yet",
     Phase.READING: "loading, 0 %: reads its log",
     Phase.STOPPED: "has stopped",
@@ -73,11 +75,31 @@ class Readiness:
         # is known. 0 once the replica has applied it: a replica that falls behind later stays ready.
         self._targets: dict[GroupId, LogIndex] = {}
 
-    def check_node(self, phase: Phase, replicas: Iterable[Replica], *, is_draining: bool) -> Checks:
-        """Return whether a node is ready for clients: the first failure of each check among its replicas."""
-        if phase is not Phase.RUNNING:
-            return {"running": _NOT_RUNNING[phase]}
-        replicas = list(replicas)
+    def forget(self, shard: GroupId) -> None:
+        """Forget a freed shard. If it comes back, it has to catch up again."""
+        self._targets.pop(shard, None)
+
+    def check_node(self, engine: ReplicationEngine, *, is_draining: bool) -> Checks:
+        """Return whether a running node is ready for clients: the first failure of each check among its replicas."""
+        if not isinstance(engine, ShardedEngine):
+            return self._check_replicas([*engine.replicas.values()], is_draining)
+        serving = [each for each in engine.replicas.values() if each is engine.home or self._counts(each, engine)]
+        checks = self._check_replicas(serving, is_draining)
+        checks["shards"] = "" if engine.catalog.revision else "knows no shards yet"
+        if is_decommissioned(engine):
+            checks["member"] = DECOMMISSIONED
+        return checks
+
+    def _counts(self, replica: Replica, engine: ShardedEngine) -> bool:
+        """Whether a shard's replica decides about readiness. One that still arrives, or moves away, doesn't."""
+        wanted = engine.catalog.placements[replica.group].shard.voters
+        if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
+            return False
+        restoring = replica.snapshot_flow.restoring
+        return bool(replica.halted) or (restoring is not None and restoring.is_start) or not self._lag(replica)
+
+    def _check_replicas(self, replicas: Sequence[Replica], is_draining: bool) -> Checks:
+        """Return the first failure of each check among `replicas`."""
         checks = {
             "running": "",
             "loading": next((each.loading for each in replicas if each.loading), ""),

@@ -10,10 +10,17 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar, Final, TypeVar
 
-from aegis_replication.engine.effects import ReadChunk, SaveSnapshot, SnapshotRequest, StoreChunk
-from aegis_replication.engine.events import ChunkRead, ChunkStored, Event, SnapshotFailed, SnapshotSaved
+from aegis_replication.engine.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest, StoreChunk
+from aegis_replication.engine.events import (
+    ChunkRead,
+    ChunkStored,
+    Event,
+    SnapshotFailed,
+    SnapshotSaved,
+    SnapshotsDropped,
+)
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.node.clock import now_seconds
 from aegis_replication.node.news import News
 from aegis_replication.storage.base import SnapshotWriter, Storage
@@ -24,6 +31,8 @@ Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
+_DISK_THREADS: Final = 4  # for a shard that is saved, two that arrive, and the catalog
+_DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
 
 
 class SnapshotWork:
@@ -39,32 +48,45 @@ class SnapshotWork:
         news: News,
     ) -> None:
         self._node, self._storage, self._loop, self._answer, self._news = node, storage, loop, answer, news
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], GroupId] = {}
+        # Held while a state is saved. Many at once would hold up the event loop, each with a piece between two turns.
+        self._saving = asyncio.Lock()
         # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
         # here, a task stores its chunks.
         self._arrived: dict[GroupId, deque[StoreChunk]] = {}
         self._last_complaint = ""  # why chunks can't be stored, as last logged
-        self._disk_threads = ThreadPoolExecutor(2, "aegis-snapshot")
+        self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
 
     def begin(self, request: SnapshotRequest) -> None:
         """Begin to carry out a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` as a task that `stop` ends."""
+    def _start(self, group: GroupId, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
         task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = group
+        task.add_done_callback(self._tasks.pop)
 
     async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
         """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
-        return await self._loop.run_in_executor(self._disk_threads, work, *arguments)
+        result = self._loop.run_in_executor(self._disk_threads, work, *arguments)
+        try:
+            return await asyncio.shield(result)
+        except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
+            await asyncio.wait([result])
+            raise
 
     # --- the node's own state ---
 
     def _begin_to_save(self, request: SaveSnapshot) -> None:
-        """Begin to save the machine's state."""
-        self._start(self._save(request))
+        """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
+        save = self._save if request.group == CATALOG_GROUP else self._save_in_turn
+        self._start(request.group, save(request))
+
+    async def _save_in_turn(self, request: SaveSnapshot) -> None:
+        """Save the machine's state after the states that were asked for before it."""
+        async with self._saving:
+            await self._save(request)
 
     async def _save(self, request: SaveSnapshot) -> None:
         """Write the pieces of the machine's state between turns, and flush them a few at a time."""
@@ -122,7 +144,7 @@ class SnapshotWork:
                 waiting.append(request)
             return
         self._arrived[request.group] = deque([request])
-        self._start(self._store_chunks(request.group))
+        self._start(request.group, self._store_chunks(request.group))
 
     async def _store_chunks(self, group: GroupId) -> None:
         """Store the chunks of a group that have arrived, until none is left."""
@@ -178,10 +200,34 @@ class SnapshotWork:
             self._last_complaint = str(error)
             log.error("node=%s group=%d: %s's snapshot isn't taken: %s", self._node, group, request.source, error)
 
+    # --- a group that has left this node ---
+
+    def _begin_to_drop(self, request: DropSnapshots) -> None:
+        """Cancel the work on a group's snapshots, and begin to delete them."""
+        cancelled = [task for task, group in self._tasks.items() if group == request.group]
+        for task in cancelled:
+            task.cancel()
+        self._start(request.group, self._drop(request.group, cancelled))
+
+    async def _drop(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
+        """Delete a group's snapshots once the `cancelled` tasks have ended. Tries until the disk allows it."""
+        await asyncio.gather(*cancelled, return_exceptions=True)
+        self._arrived.pop(group, None)  # left by a task that was cancelled before it began
+        self._storage.snapshots.forget(group)
+        while True:
+            try:
+                await self._in_thread(self._storage.snapshots.delete_all, group)
+                break
+            except DiskFailed as error:
+                log.error("group=%d node=%s: %s. Look at the disk; it is tried again", group, self._node, error)
+                await asyncio.sleep(_DROP_PAUSE_SECONDS)
+        self._answer(SnapshotsDropped(group))
+
     _by_type: ClassVar[dict[type, Callable[["SnapshotWork", Any], None]]] = {
         SaveSnapshot: _begin_to_save,
         ReadChunk: _read_chunk,
         StoreChunk: _queue_chunk,
+        DropSnapshots: _begin_to_drop,
     }
 
     async def stop(self) -> None:

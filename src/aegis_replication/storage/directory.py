@@ -326,6 +326,11 @@ def holds_data(root: str) -> bool:
     return os.path.lexists(root) and (not os.path.isdir(root) or bool({IDENTITY_NAME, LOG_NAME} & {*os.listdir(root)}))
 
 
+def has_identity(root: str | os.PathLike[str]) -> bool:
+    """Is the path a data directory already? If not, a node's start makes a new one there."""
+    return os.path.exists(os.path.join(root, IDENTITY_NAME))
+
+
 def parent_of(path: str) -> str:
     """Return the directory that holds the name `path`. For a name without one it is the working directory."""
     return os.path.dirname(path.rstrip(os.sep)) or ("/" if path.startswith(os.sep) else ".")

@@ -17,6 +17,7 @@ from aegis_replication.loop_thread import LoopThread, background
 from aegis_replication.node import Node
 from aegis_replication.node.event_streams import BUFFER, EventStream
 from aegis_replication.offline.restoring import Restored
+from aegis_replication.shard.catalog import Sharding
 from aegis_replication.sync.client import Client
 
 
@@ -47,17 +48,18 @@ class Database(Client):
         """The "host:port" where probes and Prometheus find the node's pages; "" unless `http` was given."""
         return self._thread.call_function(lambda: self._inner.http_address)
 
-    def events(self, *, buffer: int = BUFFER) -> EventStream:
+    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
         """Return the events of the node from now on: values of aegis_replication.events.
 
             for event in db.events():
                 if isinstance(event, LeadershipGained):
                     print("leads in term", event.term)
 
-        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Raises
-        ConfigError before the first start.
+        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Leaders,
+        members and snapshots of single shards are told only with `shards=True`. Raises ConfigError before the first
+        start.
         """
-        return self._thread.call_function(self._inner.events, buffer=buffer)
+        return self._thread.call_function(self._inner.events, buffer=buffer, shards=shards)
 
     def wait_failed(self) -> NodeFailed | None:
         """Wait until the node ends; return the error if it ended by itself, or None if the database was closed."""
@@ -101,6 +103,8 @@ class LocalCluster:
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes stand on the hosts h1,
+      h2 and so on, and `leader` is that of the catalog.
     * `timeout`: seconds that a call of its clients may take which names no `timeout` itself.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
@@ -122,12 +126,13 @@ class LocalCluster:
         *,
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
+        shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
         **raft: Any,
     ) -> None:
         self._inner = local.LocalCluster(
-            size, directory=directory, state_machine=state_machine, timeout=timeout, seed=seed, **raft
+            size, directory=directory, state_machine=state_machine, shards=shards, timeout=timeout, seed=seed, **raft
         )
         self._thread = background()
 
@@ -164,6 +169,15 @@ class LocalCluster:
         Raises Unavailable, with the reason, after `timeout` seconds; without one, after the cluster's own.
         """
         return self._thread.call(self._inner.wait_leader(timeout=timeout))
+
+    def add_node(self) -> NodeId:
+        """Start one more node, and return its name when it is a member. Shards move to it afterwards, by themselves.
+
+            name = cluster.add_node()  # "n4"
+
+        Raises what `Client.add_node` raises.
+        """
+        return self._thread.call(self._inner.add_node())
 
     def start(self, node: NodeId) -> Node:
         """Start a node that was stopped or killed, with the data that it had, and return it."""
@@ -206,6 +220,9 @@ def open(
     own_thread: bool = False,
     insecure: bool = False,
     joins: bool = False,
+    shards: int | Sharding | None = None,
+    host: str = "",
+    zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
     **raft: Any,
 ) -> Database:
@@ -231,6 +248,14 @@ def open(
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
     * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
       where it listens, as behind the ports of a container.
+
+    To spread the keys of a new cluster over many Raft groups:
+
+    * `shards`: how many, or `Sharding(...)` with all settings; the same on all founders, and on a node that `joins`.
+      With a number, each shard has three replicas, or one on each node while there are fewer. At later starts the
+      directory decides.
+    * `host`, `zone`: where this node stands; the replicas of a shard are spread over both. `host` is this machine's
+      name unless given.
 
     For every node:
 
@@ -259,6 +284,9 @@ def open(
             own_thread=own_thread,
             insecure=insecure,
             joins=joins,
+            shards=shards,
+            host=host,
+            zone=zone,
             timeout=timeout,
             **raft,
         ),

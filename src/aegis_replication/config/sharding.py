@@ -1,0 +1,97 @@
+"""What a node is told about shards, by its configuration or by arguments, and the checks of that."""
+
+import socket
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication.arguments import whole_number
+from aegis_replication.errors import ConfigError
+from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.shard.planning import Site
+
+FACTOR_MAX: Final = 99
+LABEL_CHARACTERS_MAX: Final = 255
+REPLACE_AFTER_MS_MIN: Final = 1000
+REPLACE_AFTER_MS_MAX: Final = 365 * 24 * 3600 * 1000
+
+_POLICY: Final = ("auto_rebalance", "replace_after_ms")  # the settings that can be changed in a running cluster
+
+
+class ShardSettings(msgspec.Struct, frozen=True):
+    """The settings about shards that one node was started with. They found a cluster; then its catalog decides."""
+
+    given: dict[str, Any] = {}  # the fields of Sharding that were set; empty: shards weren't asked for
+    site: Site = Site()
+
+    @property
+    def sharding(self) -> Sharding | None:
+        """The given settings with defaults for the others; None if shards weren't asked for."""
+        return Sharding(**self.given) if self.given else None
+
+    def check_values(self) -> None:
+        """Raise ConfigError for a setting with which no cluster can begin."""
+        sharding = Sharding(**self.given)
+        if sharding.strategy != "hash":
+            raise ConfigError(
+                f"strategy = {sharding.strategy!r}: a cluster can only be sharded by 'hash' so far, since shards don't "
+                "split yet: use 'hash'; scans return keys in order with it, too"
+            )
+        if type(sharding.auto_rebalance) is not bool:
+            raise ConfigError(f"auto_rebalance = {sharding.auto_rebalance!r}: give True or False")
+        for name, least, most in (
+            ("shard_count", 1, SHARDS_MAX),
+            ("replication_factor", 1, FACTOR_MAX),
+            ("replace_after_ms", REPLACE_AFTER_MS_MIN, REPLACE_AFTER_MS_MAX),
+        ):
+            value, usual = getattr(sharding, name), getattr(Sharding(), name)
+            if type(value) is not int or not least <= value <= most:
+                raise ConfigError(f"{name} = {value!r}: must be a whole number from {least} to {most}; try {usual}")
+
+    def check_founding(self, founders: int) -> None:
+        """Raise ConfigError unless `founders` nodes can begin a cluster with these settings.
+
+        A replication factor that nobody has set is no obstacle: shards get their other replicas when nodes join.
+        """
+        self.check_values()
+        if (factor := self.given.get("replication_factor", 1)) > founders:
+            raise ConfigError(
+                f"replication_factor = {factor} needs as many nodes, and the cluster begins with {founders}: begin it "
+                f"with more nodes, set replication_factor = {founders}, or give only the number of shards, which get "
+                f"{Sharding().replication_factor} replicas as nodes join"
+            )
+
+    def differences(self, in_force: Sharding) -> list[str]:
+        """Return a warning for each given setting that isn't the one in the cluster's catalog."""
+        warnings = []
+        for name, value in self.given.items():
+            if value != getattr(in_force, name):
+                advice = (
+                    "change it with `aegis shard policy`, or correct this node's setting"
+                    if name in _POLICY
+                    else "it was fixed when the cluster began; correct this node's setting (see `aegis shard policy`)"
+                )
+                warnings.append(f"{name} = {value} has no effect, the cluster has {getattr(in_force, name)}: {advice}")
+        return warnings
+
+
+def site_of(host: str, zone: str) -> Site:
+    """Return where a node stands; without `host`, on this machine by its name. Raises ConfigError for a bad label."""
+    for name, label in (("host", host), ("zone", zone)):
+        if not (type(label) is str and label.isprintable() and len(label) <= LABEL_CHARACTERS_MAX):
+            raise ConfigError(f"{name} = {label!r}: give a name of up to {LABEL_CHARACTERS_MAX} printable characters")
+    return Site(host or socket.gethostname(), zone)
+
+
+def shard_arguments(shards: int | Sharding | None, host: str, zone: str) -> ShardSettings:
+    """Return the settings for these arguments of `open` or `LocalCluster`. Raises ConfigError for bad ones."""
+    given: dict[str, Any] = {}
+    if isinstance(shards, Sharding):
+        given = msgspec.structs.asdict(shards)
+    elif (count := whole_number(shards)) is not None:
+        given = {"shard_count": count}
+    elif shards is not None:
+        raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or leave it out")
+    settings = ShardSettings(given, site_of(host, zone))
+    settings.check_values()
+    return settings
