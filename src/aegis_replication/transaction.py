@@ -88,10 +88,10 @@ TransactionOperation: TypeAlias = Read | Write | Delete | CompareAndSwap
 class DistributedTransaction:
     """A transaction of a TransactionCoordinator."""
 
-    __slots__ = ("_tx",)
+    __slots__ = ("_db", "_tx")
 
-    def __init__(self, tx: Transaction) -> None:
-        self._tx = tx
+    def __init__(self, db: Client, tx: Transaction) -> None:
+        self._db, self._tx = db, tx
 
     @property
     def state(self) -> TransactionState:
@@ -101,10 +101,11 @@ class DistributedTransaction:
     async def execute_on_shard(self, shard: int, operation: TransactionOperation) -> Any:
         """Do `operation` on a key of `shard` and return its result. Writes are carried out at the commit.
 
-        A cluster without sharding has one shard, number 1. Raises InvalidArgument for any other.
+        `Client.shard_of` tells a key's shard; a cluster without sharding has one, number 1. Raises InvalidArgument if
+        the key is in another shard. The commit raises InvalidCommand if the operations were on several shards.
         """
-        if shard != DATA_GROUP or isinstance(shard, bool):
-            raise InvalidArgument(f"shard {shard!r} isn't here: this cluster keeps all keys in shard {DATA_GROUP}")
+        if hasattr(operation, "key"):
+            await self._require_shard(shard, operation.key)
         match operation:
             case Read(key):
                 found: KeyValue | None = await self._tx.get(key)
@@ -118,6 +119,15 @@ class DistributedTransaction:
             case CompareAndSwap(key, expected, new):
                 return await self._tx.cas(key, new, expect=expected)
         raise InvalidArgument(f"{operation!r} is no operation: give a Read, Write, Delete or CompareAndSwap")
+
+    async def _require_shard(self, shard: int, key: bytes | str) -> None:
+        """Raise InvalidArgument unless `key` belongs to `shard`."""
+        owner = await self._db.shard_of(key)
+        if shard == owner and not isinstance(shard, bool):
+            return
+        if owner == DATA_GROUP:
+            raise InvalidArgument(f"shard {shard!r} isn't here: this cluster keeps all keys in shard {DATA_GROUP}")
+        raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: ask db.shard_of(key)")
 
     async def commit(self) -> None:
         """Commit, as TransactionCoordinator.commit does."""
@@ -144,7 +154,7 @@ class TransactionCoordinator:
 
     async def begin(self) -> DistributedTransaction:
         """Return a new transaction, which has to be committed within the coordinator's timeout."""
-        return DistributedTransaction(self._db.transaction(timeout=self._timeout))
+        return DistributedTransaction(self._db, self._db.transaction(timeout=self._timeout))
 
     async def commit(self, tx: DistributedTransaction) -> None:
         """Carry out all writes of `tx`. If a key that it read has changed since, raise Conflict and write nothing."""

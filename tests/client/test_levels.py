@@ -121,7 +121,9 @@ async def test_all_means_every_voter_once() -> None:
         return MemberList(1, "n1", 1, 5, True, "", rows)
 
     replicas = Replicas()
-    await Voters(members, replicas).wait_shown("put b'k'", b"", asyncio.get_running_loop().time() + 1.0, is_read=False)
+    await Voters(members, replicas.read).wait_shown(
+        "put b'k'", b"", asyncio.get_running_loop().time() + 1.0, is_read=False
+    )
 
     assert replicas.asked == ["n1:7480", "n2:7480"], "learners count for nothing; both halves of a change count"
 

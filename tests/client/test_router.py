@@ -10,7 +10,8 @@ from fake_nodes import Connection, FakeCluster, FakeNode
 from virtual_time import run
 
 from aegis_replication import wire
-from aegis_replication.client import exchange, router
+from aegis_replication.client import exchange
+from aegis_replication.client.patience import PAUSE_MAX_SECONDS
 from aegis_replication.errors import (
     CommandFailed,
     DeadlineExceeded,
@@ -321,7 +322,7 @@ def test_pauses_between_attempts_grow_and_stay_bounded() -> None:
 
         pauses = [after - before for before, after in pairwise(times)]
         assert pauses[0] < 0.05
-        assert max(pauses) <= router.PAUSE_MAX_SECONDS + 0.001
+        assert max(pauses) <= PAUSE_MAX_SECONDS + 0.001
         assert len(times) < 120
 
     run(story())

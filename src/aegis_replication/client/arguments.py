@@ -1,5 +1,6 @@
 """Check the arguments of the client's calls: keys, values, ranges and timeouts."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable, iscoroutine
 from reprlib import repr as shortened
@@ -7,7 +8,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from aegis_replication.arguments import real_number, whole_number
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine.commands import encoded_text, prefix_end, text_key
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
 
 TIMEOUT_SECONDS: Final = 10.0
 LEADER: Final = "leader"
@@ -28,6 +29,14 @@ def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tupl
         first = text_key(prefix)
         return first, prefix_end(first)
     return b"" if start is None else text_key(start), None if end is None else text_key(end)
+
+
+def page_limit(limit: int) -> int:
+    """Return `limit` as an int. Raises InvalidArgument unless a page may have so many keys."""
+    limit = whole("limit", limit)
+    if not 1 <= limit <= KEYS_PER_REPLY_MAX:
+        raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys a page")
+    return limit
 
 
 def value_bytes(value: Text) -> bytes:
@@ -53,6 +62,11 @@ def seconds_of(timeout: float) -> float:
     if seconds is None or not seconds > 0:
         raise InvalidArgument(f"timeout = {timeout!r}: give seconds, more than 0, such as {TIMEOUT_SECONDS:g}")
     return seconds
+
+
+def seconds_until(deadline: float) -> float:
+    """Return the timeout of a request that must end at `deadline`. A late one ends at once, and says why."""
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)
 
 
 def awaitable_result(work: Callable[..., Any], result: Awaitable[Result]) -> Awaitable[Result]:

@@ -60,6 +60,7 @@ class BackupClient:
 
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.
+        Raises InvalidCommand if the cluster is sharded.
         """
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds

@@ -25,7 +25,10 @@ from aegis_replication.errors import (
     ProtocolError,
     Unavailable,
 )
+from aegis_replication.ids import NodeId
+from aegis_replication.management import Describe
 from aegis_replication.state_machine.commands import encode_command
+from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]
 """Makes the error that every call raises while a client can't be used. Each call gets one of its own."""
@@ -91,7 +94,7 @@ class Call:
         future: "asyncio.Future[bytes]",
     ) -> None:
         self.number = number  # names the request in its reply
-        self.sender = sender  # None: a question for the status of one node, which is never sent again
+        self.sender = sender  # None: a question to one node, which is never sent again
         self.kind = kind
         self.asked = asked  # the command or query as a value: for its encoding and for messages
         self.name = ""  # what messages call it; "": as `asked` describes itself
@@ -114,9 +117,24 @@ class Call:
             self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.asked)
 
     @property
+    def is_changing(self) -> bool:
+        """Whether the call may have had an effect although no answer came."""
+        if self.kind == wire.MANAGE:
+            return not (isinstance(self.asked, Describe) or getattr(self.asked, "is_dry_run", False))
+        return self.kind in (wire.COMMAND, wire.ADMIN) and self.sender is not None
+
+    @property
     def what(self) -> str:
         """The call in a few words, for messages."""
         return self.name or describe(self.asked)
+
+
+class Declined(Unavailable):
+    """A node refused a question that was meant for it alone. `status` and `body` are those of its reply."""
+
+    def __init__(self, link: Link, status: int, body: bytes) -> None:
+        super().__init__(f"{link.address}: {reply_text(body)}")
+        self.link, self.status, self.body = link, status, body
 
 
 def describe(asked: Any) -> str:
@@ -131,9 +149,6 @@ def describe(asked: Any) -> str:
     return words
 
 
-CHANGING = (wire.COMMAND, wire.ADMIN)
-"""Kinds of requests that may have had an effect although no answer came."""
-
 # Refusals after which a call is sent again: it had no effect, or its session makes it safe to repeat.
 _REPEATED = frozenset(
     (
@@ -144,6 +159,7 @@ _REPEATED = frozenset(
         wire.UNKNOWN,
         wire.REFUSED,
         wire.DISK_FULL,
+        wire.MOVED,
     )
 )
 
@@ -194,7 +210,7 @@ def no_room_error(status: int, body: bytes) -> AegisError | None:
 
 def unanswered(call: Call, why: str) -> AegisError:
     """Return the error that ends a call without an answer: OutcomeUnknown unless it surely had no effect."""
-    if call.kind in CHANGING and (call.is_unsure or call.link is not None):
+    if call.is_changing and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
         return DeadlineExceeded(f"{call.what}: {call.link.address} gave no answer: {why}")
@@ -210,7 +226,7 @@ UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED)
 
 def refused(call: Call, error: AegisError) -> AegisError:
     """Return the error that ends a refused call: `error`, or OutcomeUnknown if an earlier attempt may count."""
-    if call.kind in CHANGING and (call.is_unsure or call.link is not None):
+    if call.is_changing and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, str(error))
     return error
 
@@ -219,6 +235,15 @@ def why_leaderless(status: Mapping[str, Any]) -> str:
     """Return "knows no leader" with the reason that a node's status gives, if it gives one."""
     reasons = [status.get("founding"), *status.get("refused_by", {}).values()]
     return "knows no leader" + next((f": {reason}" for reason in reasons if reason), "")
+
+
+def named_leader(body: bytes) -> tuple[NodeId | None, str | None]:
+    """Return the leader that a NOT_LEADER reply names, and its address if a client can connect to that."""
+    try:
+        leader, address = msgspec.msgpack.decode(body, type=tuple[str | None, str | None])
+    except UNDECODABLE:
+        return None, None
+    return leader, address if address and not is_unreachable(address) else None
 
 
 def reply_text(body: bytes) -> str:

@@ -1,7 +1,7 @@
 """The client of a cluster. Every call finds the leader, is safe to repeat, and ends in time."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeAlias
@@ -17,26 +17,31 @@ from aegis_replication.client.arguments import (
     Text,
     awaitable_result,
     key_range,
+    page_limit,
     seconds_of,
     value_bytes,
     whole,
 )
 from aegis_replication.client.backup import BackupClient
 from aegis_replication.client.batch import WriteBatch
-from aegis_replication.client.calls import Refusal, describe
+from aegis_replication.client.calls import Refusal
 from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.client.exchange import ASK_SECONDS, Exchange
-from aegis_replication.client.levels import ALL, READINGS, Reading, Voters, check_writing, reading_of
+from aegis_replication.client.groups import Group
+from aegis_replication.client.levels import Reading, check_writing, reading_of
 from aegis_replication.client.links import Dialer
+from aegis_replication.client.locators import HomeLocator, ShardLocator
 from aegis_replication.client.machines import MachineProxy, marked
 from aegis_replication.client.members import MembersClient
 from aegis_replication.client.replicas import Replicas
+from aegis_replication.client.routes import RouteTable
+from aegis_replication.client.shards import Shards
 from aegis_replication.client.transactions import Transaction
-from aegis_replication.client.writer import Writer
-from aegis_replication.errors import AegisError, InvalidArgument
-from aegis_replication.ids import DATA_GROUP, NodeId
+from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand
+from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
+from aegis_replication.management import ManagementRequest, ShardOverview, decode_overview, encode_management
+from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
-    KEYS_PER_REPLY_MAX,
     Batch,
     BatchResult,
     Command,
@@ -46,26 +51,20 @@ from aegis_replication.state_machine.commands import (
     Delete,
     DeleteRange,
     Get,
-    GetMany,
     Increment,
     Item,
     KeyValue,
     Operation,
     Page,
     Put,
-    Query,
     Range,
-    Stats,
     Swap,
     Take,
     decode_result,
-    encode_query,
     text_key,
 )
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
-
-_STATS = encode_query(Stats())  # the shortest query about keys and values
 
 Found: TypeAlias = list[KeyValue | None]
 
@@ -128,6 +127,9 @@ class Client(MembersClient, BackupClient):
     Keys and values are bytes, or text, which is stored as UTF-8. A key's version is the number of the write that set
     it, counted over all keys; 0 stands for a key that is absent.
 
+    In a sharded cluster each shard counts its own versions. A call over several shards is current in each of them, but
+    not of one moment. A batch or transaction must keep to one shard, as keys with one hash tag do: `{user7}/name`.
+
     Every call takes `timeout=` in seconds; without it, the client's own counts. Until then the client looks for the
     leader, follows it when it changes, and repeats what was refused or lost. No write is applied twice by that.
 
@@ -153,10 +155,12 @@ class Client(MembersClient, BackupClient):
     ) -> None:
         self._random = random or Random()
         self._exchange = Exchange(dialer, endpoints)
-        self._writer = Writer(self._exchange, DATA_GROUP, self._random)
-        super().__init__(self._writer.router, timeout=timeout)
-        self._replicas = Replicas(dialer, self._exchange.endpoints, DATA_GROUP, self._random)
-        self._voters = Voters(self.members, self._replicas)
+        self._replicas = Replicas(dialer, self._random)
+        self._routes = RouteTable(self._exchange, self._random)
+        self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
+        super().__init__(self._home.router, timeout=timeout)
+        self._is_routed = False  # whether a node has said which shards there are
+        self._shards: Shards | None = None  # None: the home group holds all keys
         self._on_close = on_close
 
     # --- one key ---
@@ -209,8 +213,8 @@ class Client(MembersClient, BackupClient):
     ) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        All are of one moment if they fit one reply (about 1 MiB, 10,000 keys). With more, each is current by itself.
-        The options are those of `get`.
+        All are of one moment if they are in one shard and fit one reply (about 1 MiB, 10,000 keys). Otherwise each is
+        current by itself. The options are those of `get`.
         """
         names = [text_key(key) for key in several("keys", keys)]
         return await self._get_many(names, reading_of(consistency, replica, max_staleness), timeout)
@@ -218,16 +222,18 @@ class Client(MembersClient, BackupClient):
     async def _get_many(
         self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str = ""
     ) -> Found:
-        """Return what the keys `names` hold, page after page. Errors call each read `name`; "": "get many"."""
-        found: Found = []
-        while len(found) < len(names):
-            part = tuple(names[len(found) : len(found) + KEYS_PER_REPLY_MAX])
-            items: tuple[Item | None, ...] = await self._read(GetMany(part), reading, timeout, name=name)
-            found += [
-                None if item is None else KeyValue(name, item.value, item.version)
-                for name, item in zip(part, items, strict=False)
-            ]
-        return found
+        """Return what the keys `names` hold. A transaction gives its reads a `name`; they must keep to one shard."""
+        if not names:
+            return []
+        seconds = await self._route(name or "get many", timeout)
+        source = self._shards or self._home
+        if name and self._shards is not None:
+            source = self._shards.group_of_all(names, name)
+        items = await source.get_many(names, reading, seconds, name)
+        return [
+            None if item is None else KeyValue(key, item.value, item.version)
+            for key, item in zip(names, items, strict=True)
+        ]
 
     async def delete(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -302,13 +308,11 @@ class Client(MembersClient, BackupClient):
             more = await db.list(prefix="user/", cursor=page.cursor)  # unless page.cursor is None: that was the last
 
         The range is all keys that begin with `prefix`; or those from `start` up to `end`, without `end` itself; or all
-        keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB. Each page is current by itself. The other
-        options are those of `get`.
+        keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB for each shard. Each page is current by
+        itself. The other options are those of `get`.
         """
         first, after = key_range(prefix, start, end)
-        limit = whole("limit", limit)
-        if not 1 <= limit <= KEYS_PER_REPLY_MAX:
-            raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys a page")
+        limit = page_limit(limit)
         where = reading_of(consistency, replica, max_staleness)
         page: Page = await self._read(Range(first if cursor is None else cursor, after, limit), where, timeout)
         return page
@@ -333,24 +337,21 @@ class Client(MembersClient, BackupClient):
         The range and the options are those of `list`. The keys are fetched in pages of `limit`, and `timeout` is for
         each page. A key that is written meanwhile appears if its page was not fetched yet.
         """
-        cursor: bytes | None = None
-        while True:
-            page = await self.list(
-                prefix=prefix,
-                start=start,
-                end=end,
-                limit=limit,
-                cursor=cursor,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
+        query = Range(*key_range(prefix, start, end), page_limit(limit))
+        where = reading_of(consistency, replica, max_staleness)
+        await self._route(query, timeout)
+        if self._shards is not None:
+            seconds = self.timeout if timeout is None else seconds_of(timeout)
+            async for items in self._shards.scan(query, where, seconds):
+                for item in items:
+                    yield item
+            return
+        cursor: bytes | None = query.start
+        while cursor is not None:
+            page: Page = await self._read(Range(cursor, query.end, query.limit), where, timeout)
             for item in page.items:
                 yield item
             cursor = page.cursor
-            if cursor is None:
-                return
 
     async def count(
         self,
@@ -383,6 +384,8 @@ class Client(MembersClient, BackupClient):
         The range is all keys that begin with `prefix`, or those from `start` up to `end`, without `end` itself. With
         `limit`, only the first `limit` of them are removed. Raises InvalidArgument if no range is given; `start=""`
         removes everything.
+
+        In a sharded cluster each shard removes its keys by itself. If only some do, it raises OutcomeUnknown.
         """
         if prefix is None and start is None and end is None:
             raise InvalidArgument("no range was named: give prefix= or start= and end= (start='' for everything)")
@@ -420,7 +423,7 @@ class Client(MembersClient, BackupClient):
         The result is true if all was done, and its `results` are those of the operations. It is false, and nothing was
         done, if a condition doesn't hold or a CompareAndSet among the operations fails; then `failed` is the position
         of the first of these, with conditions counted before operations, from 0. Raises NotAnInteger, and nothing was
-        done, if an Increment fails.
+        done, if an Increment fails. Raises InvalidCommand, and nothing was sent, for keys of several shards.
         """
         result: BatchResult = await self._write(Batch(tuple(operations), tuple(conditions)), consistency, timeout)
         return result
@@ -470,8 +473,9 @@ class Client(MembersClient, BackupClient):
             is_reserved = await shop.reserve("teapot", 3)
 
         Each method also takes `timeout=`, and queries take the options of `get`. What it raises is that of `call` and
-        `query`.
+        `query`. A sharded cluster has no such class: InvalidCommand is raised, here or by the first method.
         """
+        self._require_one_group()
         return MachineProxy(cls, self.call, self.query)
 
     async def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
@@ -482,8 +486,10 @@ class Client(MembersClient, BackupClient):
         Raises CommandFailed if the command raised; the state is as it was before then.
         """
         found = marked(method, kind=COMMAND_KIND)
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return found.result.decode(await self._writer.write(call(method, *args, **kwargs), seconds))
+        command = call(method, *args, **kwargs)
+        seconds = await self._route(command, timeout)
+        self._require_one_group()
+        return found.result.decode(await self._home.writer.write(command, seconds).future)
 
     async def query(
         self,
@@ -503,7 +509,49 @@ class Client(MembersClient, BackupClient):
         """
         found = marked(method, kind=QUERY_KIND)
         where = reading_of(consistency, replica, max_staleness)
-        return found.result.decode(await self._ask(call(method, *args, **kwargs), where, timeout))
+        query = call(method, *args, **kwargs)
+        seconds = await self._route(query, timeout)
+        self._require_one_group()
+        return found.result.decode(await self._home.ask(query, where, seconds))
+
+    def _require_one_group(self) -> None:
+        """Raise InvalidCommand if the cluster is known to be sharded."""
+        if self._exchange.links.is_sharded:
+            raise InvalidCommand(
+                "machine(), call() and query() need a replicated class, and a sharded cluster holds only keys and "
+                "values: use put() and get(), or run the class in a cluster without [sharding]"
+            )
+
+    # --- shards ---
+
+    async def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
+        """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
+
+        Any node answers, from its copy of the catalog, which may be a moment behind. No leader is needed.
+        """
+        await self._routes.fetch("shard map", self.timeout if timeout is None else seconds_of(timeout))
+        return self._routes.map
+
+    async def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
+        """Return the id of the shard that holds `key`; 1 if the cluster isn't sharded. Only a first call asks nodes."""
+        name = text_key(key)
+        await self._route("shard map", timeout)
+        return DATA_GROUP if self._shards is None else self._shards.id_of(name)
+
+    async def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
+        """Send the catalog's leader a request of `aegis_replication.management`, and return the shards and nodes.
+
+            overview = await db.manage(SetNodeState("n2", "draining"))
+
+        It returns when the request is accepted; the moves follow. `Cluster` makes the same requests and waits for them.
+        Raises InvalidCommand if the cluster isn't sharded, ChangeRefused if the request can't be met, and ChangePending
+        if other moves were in its way until the call timed out.
+        """
+        try:
+            body = encode_management(request)
+        except (TypeError, OverflowError) as error:
+            raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
+        return decode_overview(await self._request(wire.MANAGE, request, body, self._deadline(timeout)))
 
     # --- the cluster ---
 
@@ -557,42 +605,49 @@ class Client(MembersClient, BackupClient):
         self._exchange.refuse(refusal)
         self._replicas.refuse(refusal)
 
-    async def _write(self, command: Command, consistency: str | None, timeout: float | None, *, name: str = "") -> Any:
-        """Send a command and return its result. For the level "all", wait until every voter shows it.
+    async def _route(self, asked: Any, timeout: float | None) -> float:
+        """Find out which shards there are, unless that is known; return the seconds left for the call `asked`."""
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        if not self._is_routed:
+            seconds = await self._routes.fetch(asked, seconds)
+            if self._shards is None and self._routes.map is not None:
+                self._shards = Shards(self._routes.map, self._make_group)
+            self._is_routed = True
+        return seconds
 
-        Errors call the command `name`; "": as it describes itself.
+    def _make_group(self, shard: Shard) -> Group:
+        """Return the Group through which this client uses `shard`."""
+        return Group(self._exchange, self._replicas, ShardLocator(self._exchange, self._routes, shard), self._random)
+
+    def _write(
+        self, command: Command, consistency: str | None, timeout: float | None, *, name: str = ""
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that carries out a command, which errors call `name`; "": as it describes itself.
+
+        Every write passes here, so this is no coroutine of its own.
         """
         check_writing(consistency)
+        if not self._is_routed:
+            return self._write_first(command, consistency, timeout, name)
         seconds = self.timeout if timeout is None else seconds_of(timeout)
-        begun = asyncio.get_running_loop().time()
-        result = decode_result(type(command), await self._writer.write(command, seconds, name=name))
-        if (consistency or self._exchange.consistency_level) == ALL:
-            await self._voters.wait_shown(name or describe(command), _STATS, begun + seconds, is_read=False)
-        return result
+        return (self._shards or self._home).write(command, consistency, seconds, name)
 
-    async def _read(self, query: Query, reading: Reading | None, timeout: float | None, *, name: str = "") -> Any:
+    async def _write_first(self, command: Command, consistency: str | None, timeout: float | None, name: str) -> Any:
+        """Find out which shards there are, carry out a command, and return its result."""
+        return await self._write(command, consistency, await self._route(name or command, timeout), name=name)
+
+    async def _read(self, query: Get | Range | Count, reading: Reading | None, timeout: float | None) -> Any:
         """Ask a query about keys and values, and return its result."""
-        return decode_result(type(query), await self._ask(query, reading, timeout, name=name))
-
-    async def _ask(self, query: Any, reading: Reading | None, timeout: float | None, *, name: str = "") -> bytes:
-        """Ask any query as `reading` says, and return the body of its answer. None: by the cluster's default level.
-
-        Errors call the query `name`; "": as it describes itself.
-        """
         seconds = self.timeout if timeout is None else seconds_of(timeout)
-        if reading is None:
-            level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
-            reading = READINGS[level]
-        if reading.staleness_ms is not None:
-            return await self._replicas.read(
-                name or describe(query), encode_query(query), reading.staleness_ms, seconds
-            )
-        asked = self._router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
-        self._router.send(asked)
-        answer = await asked.future
-        if reading.is_everywhere:
-            await self._voters.wait_shown(name or describe(query), encode_query(query), asked.deadline, is_read=True)
-        return answer
+        if not self._is_routed:
+            seconds = await self._route(query, seconds)
+        if self._shards is None:
+            group = self._home
+        elif isinstance(query, Get):
+            group = self._shards.group_of(query.key)
+        else:
+            return await self._shards.read_range(query, reading, seconds)
+        return decode_result(type(query), await group.ask(query, reading, seconds))
 
 
 def _once_each(found: Iterable[NodeStatus]) -> tuple[NodeStatus, ...]:

@@ -14,14 +14,13 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.client.calls import (
-    CHANGING,
     UNLOGGED,
     Call,
+    Declined,
     Refusal,
     Sender,
     final_error,
     refused,
-    reply_text,
     unanswered,
 )
 from aegis_replication.client.endpoints import ENDPOINTS_MAX
@@ -98,8 +97,11 @@ class Exchange:
             self._set_timer(min(call.deadline, now + CHECK_SECONDS))
         return call
 
-    def send(self, call: Call, link: Link, group: GroupId) -> None:
-        """Send a call to the node behind `link`; end it instead if its caller has given up."""
+    def send(self, call: Call, link: Link, group: GroupId, generation: bytes = b"") -> None:
+        """Send a call to the node behind `link`; end it instead if its caller has given up.
+
+        `generation` is that of a shard, which stands before the body of its commands and queries.
+        """
         if call.future.done():
             self.end(call)
             return
@@ -107,8 +109,9 @@ class Exchange:
         sender = call.sender
         if sender is not None and not sender.patience.timed_call:
             sender.patience.start_timing(call.number, self.loop.time())
+        body = generation + call.body if generation and call.kind != wire.ADMIN else call.body
         try:
-            link.connection.send(wire.encode_request(call.kind, group, call.number, call.body))
+            link.connection.send(wire.encode_request(call.kind, group, call.number, body))
         except LimitExceeded as error:
             call.link = None
             self.fail(call, refused(call, error))
@@ -136,9 +139,13 @@ class Exchange:
 
     # --- calls on one connection ---
 
-    def oldest_call(self, link: Link) -> Call | None:
-        """Return the oldest call whose answer the node behind `link` owes; questions for its status don't count."""
-        return next((call for call in self.calls.values() if call.link is link and call.kind != wire.STATUS), None)
+    def oldest_call(self, link: Link, sender: Sender) -> Call | None:
+        """Return the oldest call of `sender` whose answer the node behind `link` owes."""
+        return next((call for call in self.calls.values() if call.link is link and call.sender is sender), None)
+
+    def has_calls(self, sender: Sender) -> bool:
+        """Whether any call of `sender` has not ended."""
+        return any(call.sender is sender for call in self.calls.values())
 
     def recall(self, link: Link, sender: Sender) -> list[Call]:
         """Take back the calls of `sender` that are on their way by `link`, to send them by another; return them.
@@ -148,7 +155,7 @@ class Exchange:
         recalled = [call for call in self.calls.values() if call.link is link and call.sender is sender]
         for call in recalled:
             call.link = None
-            if call.kind in CHANGING:
+            if call.is_changing:
                 call.is_unsure = True
         return recalled
 
@@ -194,7 +201,7 @@ class Exchange:
         elif call.sender is not None:
             call.sender.on_refused(call, link, status, body)
         else:
-            self.fail(call, Unavailable(f"{link.address}: {reply_text(body)}"))
+            self.fail(call, Declined(link, status, body))
 
     def _on_lost(self, link: Link, reason: str) -> None:
         """Forget a connection that has ended. Calls that were on their way by it may have arrived."""
@@ -207,26 +214,36 @@ class Exchange:
 
     # --- what nodes say of themselves ---
 
-    async def ask_status(self, address: str, timeout: float = ASK_SECONDS) -> tuple[Link, dict[str, Any]]:
-        """Return the connection to the node at `address`, and the node's status.
+    async def ask_node(
+        self, address: str, kind: int, group: GroupId, body: bytes, what: str, timeout: float = ASK_SECONDS
+    ) -> tuple[Link, bytes]:
+        """Ask the node at `address` once for `what`; return the connection to it, and the body of its answer.
 
-        Raises Unavailable, DeadlineExceeded, Refused or ProtocolError.
+        Raises Unavailable, also in the form Declined; DeadlineExceeded, Refused or ProtocolError.
         """
-        call = self.new_call(None, wire.STATUS, f"status of {address}", b"", timeout, is_internal=True)
+        call = self.new_call(None, kind, f"{what} of {address}", body, timeout, is_internal=True)
         try:
             link = await self.links.get(address, timeout)
-            self.send(call, link, DATA_GROUP)
-            report: dict[str, Any] = msgspec.msgpack.decode(await call.future)
+            self.send(call, link, group)
+            return link, await call.future
         finally:
             self.end(call)
             ignore_error(call.future)
-        self._learn(report)
+
+    async def ask_status(self, address: str, timeout: float = ASK_SECONDS) -> tuple[Link, dict[str, Any]]:
+        """Return the connection to the node at `address`, and the node's status. Raises what `ask_node` raises.
+
+        The cluster's default level and the addresses of its nodes are noted.
+        """
+        link, body = await self.ask_node(address, wire.STATUS, DATA_GROUP, b"", "status", timeout)
+        report: dict[str, Any] = msgspec.msgpack.decode(body)
+        self.consistency_level = report.get("consistency_level", "quorum")
+        self.add_endpoints(known_addresses(report).values())
         return link, report
 
-    def _learn(self, report: dict[str, Any]) -> None:
-        """Note the cluster's default level and its nodes' addresses; of too many, the oldest are dropped."""
-        self.consistency_level = report.get("consistency_level", "quorum")
-        new = [address for address in known_addresses(report).values() if address not in self.endpoints]
+    def add_endpoints(self, addresses: Iterable[str]) -> None:
+        """Note addresses of nodes; of too many, the oldest are dropped."""
+        new = [address for address in addresses if address not in self.endpoints]
         self.endpoints[:] = [*self.endpoints, *new][-ENDPOINTS_MAX:]
 
     async def learn_consistency_level(self, timeout: float) -> str:
@@ -260,7 +277,7 @@ class Exchange:
             self.fail(call, unanswered(call, "timed out"))
         if due:
             self._on_calls_ended()
-        for link in dict.fromkeys(call.link for call in self.calls.values() if call.kind != wire.STATUS):
+        for link in dict.fromkeys(call.link for call in self.calls.values() if call.sender is not None):
             if link is not None:
                 self._check_alive(link, now)
         if self.calls:

@@ -1,29 +1,27 @@
 """Finds the leader of one group, and its successor while it is silent.
 
-A client learns who leads in two ways. Without a leader it follows the address that a node names, or asks all known
-nodes at once. While a leader is silent it asks the others one after another; calls stay where they are until another
-node leads. A stopped machine, or one behind a black hole, keeps its connections open: without asking, its clients would
-wait for a sign of life long after the others have elected a new leader. Asking decides nothing by itself: answers to
-calls that went elsewhere since are ignored, and sessions make it safe to send writes again.
+A client learns who leads in two ways. Without a leader it follows the address that a node names, or asks all nodes
+that may hold the group at once.
+
+While a leader is silent it asks the others one after another; calls stay where they are until another node leads. A
+stopped machine, or one behind a black hole, keeps its connections open: without asking, its clients would wait for a
+sign of life long after the others have elected a new leader. Asking decides nothing by itself: answers to calls that
+went elsewhere since are ignored, and sessions make it safe to send writes again.
 """
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import cycle
 from math import inf
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Final
 
-import msgspec
-
-from aegis_replication.client.calls import why_leaderless
-from aegis_replication.client.exchange import ASK_SECONDS, Exchange, known_addresses
-from aegis_replication.client.links import Link
+from aegis_replication.client.calls import Sender, named_leader
+from aegis_replication.client.exchange import ASK_SECONDS, Exchange
+from aegis_replication.client.links import Link, ignore_error
+from aegis_replication.client.locators import LEARN_SECONDS, Locator
 from aegis_replication.client.patience import PATIENCE_MIN_SECONDS, Patience
-from aegis_replication.errors import UNDECODABLE, AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.ids import GroupId, NodeId
-from aegis_replication.transport.addresses import is_unreachable
+from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
 
 HINTS_MAX: Final = 3  # followed one after another before all nodes are asked
 ANSWER_FIRST_SECONDS: Final = 0.05  # for the other nodes to answer once one has said that it knows no leader
@@ -31,16 +29,6 @@ ANSWER_FIRST_SECONDS: Final = 0.05  # for the other nodes to answer once one has
 SUCCESSOR_FIRST_SECONDS: Final = 0.02  # between one node that is asked for a successor and the next ...
 SUCCESSOR_GROWTH: Final = 1.15  # ... and so much longer each time
 SUCCESSOR_MAX_SECONDS: Final = 0.5
-LEARN_SECONDS: Final = 5.0  # until a leader in use is asked again who the others are: they may be replaced meanwhile
-
-
-class _Claim(NamedTuple):
-    """What a node's status says about the leader of a group."""
-
-    is_leader: bool  # the node itself
-    term: int
-    leader: NodeId | None
-    leader_address: str | None  # where clients connect to another node that leads, if it is known
 
 
 class Leadership:
@@ -48,12 +36,13 @@ class Leadership:
 
     __slots__ = (
         "_exchange",
-        "_group",
         "_hint",
         "_learn_due",
         "_learning",
+        "_locator",
         "_on_successor",
         "_random",
+        "_sender",
         "_successor_search",
         "_term",
         "_timer",
@@ -65,10 +54,16 @@ class Leadership:
     )
 
     def __init__(
-        self, exchange: Exchange, group: GroupId, random: Random, on_successor: Callable[[Link, Link], None]
+        self,
+        exchange: Exchange,
+        sender: Sender,
+        locator: Locator,
+        random: Random,
+        on_successor: Callable[[Link, Link], None],
     ) -> None:
         self._exchange = exchange
-        self._group = group
+        self._sender = sender  # of the group's calls
+        self._locator = locator
         self._random = random
         self._on_successor = on_successor  # told the silent leader and the one that leads now
         self.leader: Link | None = None  # None: to be found
@@ -92,14 +87,11 @@ class Leadership:
 
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Note whom a node names that doesn't lead. `body` is that of its refusal."""
-        try:
-            leader, address = msgspec.msgpack.decode(body, type=tuple[str | None, str | None])
-        except UNDECODABLE:
-            leader = address = None
+        leader, address = named_leader(body)
         self.trouble = f"{link.address} doesn't lead" + (
             f", {leader} does" if leader else ", and knows nobody who does"
         )
-        if address and address != link.address and self.leader in (None, link) and not is_unreachable(address):
+        if address and address != link.address and self.leader in (None, link):
             self._hint = address
 
     def forget(self, link: Link) -> None:
@@ -118,6 +110,7 @@ class Leadership:
         else:
             link, term = await self._ask_all(failures)
         if link is None or not self._exchange.links.has(link):
+            self._locator.on_missed()
             return False
         self.leader, self._term = link, term
         self.patience.timed_call = 0
@@ -135,11 +128,12 @@ class Leadership:
             return None
 
     async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
-        """Ask all known nodes at once; return the connection to the first that says it leads, and its term.
+        """Ask all candidates at once; return the connection to the first that says it leads, and its term.
 
         Once one has answered, those that are silent are waited for only as long as the trouble lasts already.
         """
-        asking = {self._exchange.loop.create_task(self._ask(address)) for address in self._exchange.endpoints}
+        candidates = self._locator.candidates(failures)
+        asking = {self._exchange.loop.create_task(self._ask(address, candidates)) for address in candidates}
         pending, errors, said, seconds = asking, list[AegisError](), list[str](), None
         try:
             while pending:
@@ -159,31 +153,21 @@ class Leadership:
         finally:
             for task in asking:
                 task.cancel()
+                ignore_error(task)
         self.trouble = "; ".join([*said, *map(str, errors)]) or self.trouble
         if len(errors) == len(asking) and all(isinstance(error, Refused | ProtocolError) for error in errors):
             raise errors[0]
         return None, 0
 
-    async def _ask(self, address: str) -> tuple[Link | None, int]:
+    async def _ask(self, address: str, candidates: list[str]) -> tuple[Link | None, int]:
         """Return the connection to the node at `address` and its term if it leads; else note whom it names."""
-        link, report = await self._exchange.ask_status(address)
-        claim = self._claim(report)
+        link, claim = await self._locator.ask(address)
         if claim.is_leader:
             return link, claim.term
-        self.trouble = f"{address} " + (
-            why_leaderless(report) if claim.leader is None else f"says that {claim.leader} leads"
-        )
-        if claim.leader_address and claim.leader_address not in self._exchange.endpoints:
+        self.trouble = f"{address} {claim.text}"
+        if claim.leader_address and claim.leader_address not in candidates:
             self._hint = claim.leader_address
         return None, 0
-
-    def _claim(self, report: dict[str, Any]) -> _Claim:
-        """Return what a node's status says about the leader of this group."""
-        group = report.get("groups", {}).get(str(self._group), {})
-        leader = group.get("leader")
-        return _Claim(
-            group.get("role") == "leader", int(group.get("term", 0)), leader, known_addresses(report).get(leader)
-        )
 
     # --- while the leader is silent ---
 
@@ -205,12 +189,16 @@ class Leadership:
         exchange, leader, patience = self._exchange, self.leader, self.patience
         if patience.timed_call not in exchange.calls:
             patience.timed_call = 0  # the call has ended without an answer
-        if not exchange.calls:
+        now = exchange.loop.time()
+        if exchange.calls and leader is not None and now < leader.heard_at + patience.seconds:
+            self._learn_addresses(leader, now)
+            self._check_at(leader.heard_at + patience.seconds)  # spares each busy shard a walk through all calls
+            return
+        if not exchange.has_calls(self._sender):
             self.is_watching = False
             return
-        now = exchange.loop.time()
         due = now + PATIENCE_MIN_SECONDS
-        if leader is not None and (oldest := exchange.oldest_call(leader)) is not None:
+        if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
             self._learn_addresses(leader, now)
             due = max(leader.heard_at, oldest.begun_at) + patience.seconds
             if due <= now:
@@ -222,7 +210,8 @@ class Leadership:
     async def _find_successor(self, leader: Link) -> None:
         """Ask the other nodes in turn, not waiting for silent ones, until one leads or `leader` answers."""
         exchange, heard_at = self._exchange, leader.heard_at
-        others = [address for address in exchange.endpoints if address != leader.address]
+        self._locator.on_missed()
+        others = [address for address in self._locator.candidates(0) if address != leader.address]
         self._random.shuffle(others)
         pause = SUCCESSOR_FIRST_SECONDS
         found: asyncio.Future[tuple[Link, int]] = exchange.loop.create_future()
@@ -233,7 +222,7 @@ class Leadership:
                 asking.add(task)
                 task.add_done_callback(asking.discard)
                 await asyncio.wait({found}, timeout=pause)
-                if leader.heard_at != heard_at or exchange.oldest_call(leader) is None:
+                if leader.heard_at != heard_at or exchange.oldest_call(leader, self._sender) is None:
                     return
                 if found.done():
                     self._follow(leader, *found.result())
@@ -254,8 +243,7 @@ class Leadership:
     async def _ask_for_successor(self, address: str, leader: Link, found: "asyncio.Future[tuple[Link, int]]") -> None:
         """Set `found` if the node at `address` leads, or names a leader, in a later term than that of `leader`."""
         try:
-            link, report = await self._exchange.ask_status(address)
-            claim = self._claim(report)
+            link, claim = await self._locator.ask(address)
             if not claim.is_leader:
                 if not claim.leader_address or claim.leader_address == leader.address:
                     return
@@ -268,15 +256,10 @@ class Leadership:
     # --- other nodes ---
 
     def _learn_addresses(self, leader: Link, now: float) -> None:
-        """Ask a leader in use for its status now and then: it names the other nodes, which `Exchange` remembers."""
+        """Find out now and then which nodes there are, while a leader is in use."""
         if now >= self._learn_due:
             self._learn_due = now + LEARN_SECONDS
-            self._learning = self._exchange.loop.create_task(self._ask_leader(leader))
-
-    async def _ask_leader(self, leader: Link) -> None:
-        """Ask the leader for its status, only for what `Exchange` learns from it."""
-        with suppress(AegisError):  # other checks look after a leader that doesn't answer
-            await self._exchange.ask_status(leader.address)
+            self._learning = self._exchange.loop.create_task(self._locator.learn_nodes(leader))
 
     async def close(self) -> None:
         """End all tasks and timers."""

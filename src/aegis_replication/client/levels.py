@@ -2,19 +2,23 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication import wire
 from aegis_replication.admin import MemberList
 from aegis_replication.arguments import real_number
-from aegis_replication.client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX
-from aegis_replication.client.replicas import Replicas
+from aegis_replication.client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX, seconds_until
+from aegis_replication.client.links import ignore_error
 from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere
+from aegis_replication.ids import NodeId
 
 ONE: Final = "one"
 QUORUM: Final = "quorum"
 ALL: Final = "all"
 LINEARIZABLE: Final = "linearizable"  # another name of QUORUM
+
+RECHECK_SECONDS: Final = 0.25  # until the leader is asked whether the nodes that don't answer are still voters
 
 _VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configuration
 
@@ -69,10 +73,10 @@ def check_writing(consistency: str | None) -> None:
 class Voters:
     """Asks every voter whether it shows what a majority has committed: the last step of calls of the level "all"."""
 
-    __slots__ = ("_members", "_replicas")
+    __slots__ = ("_members", "_read")
 
-    def __init__(self, members: Callable[..., Awaitable[MemberList]], replicas: Replicas) -> None:
-        self._members, self._replicas = members, replicas
+    def __init__(self, members: Callable[..., Awaitable[MemberList]], read: Callable[..., Awaitable[bytes]]) -> None:
+        self._members, self._read = members, read  # of one group; `read` as `Replicas.read`
 
     async def wait_shown(self, what: str, query: bytes, deadline: float, *, is_read: bool) -> None:
         """Return when every voter has applied all that was acknowledged before this call.
@@ -80,24 +84,38 @@ class Voters:
         Each is asked `query` as a linearizable read, which it answers only then. Raises NotEverywhere, naming those
         that did not answer by `deadline`; `is_read` says whether `what` was a read.
         """
-        loop = asyncio.get_running_loop()
         try:
-            members = await self._members(timeout=max(deadline - loop.time(), 0.001))
+            voters = await self._voters(seconds_until(deadline))
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
-        voters = [row for row in members.members if row.role in _VOTING_ROLES]
-        answers = await asyncio.gather(
-            *(
-                self._replicas.read(what, query, 0, max(deadline - loop.time(), 0.001), at=row.client_address)
-                for row in voters
-            ),
-            return_exceptions=True,
-        )
-        missing: list[str] = []
-        for row, answer in zip(voters, answers, strict=True):
-            if isinstance(answer, AegisError):
-                missing.append(row.node)
-            elif isinstance(answer, BaseException):
-                raise answer
+        reads = {
+            node: asyncio.ensure_future(self._read(what, query, 0, seconds_until(deadline), at=address))
+            for node, address in voters.items()
+        }
+        try:
+            while pending := [read for node, read in reads.items() if node in voters and not read.done()]:
+                _, late = await asyncio.wait(pending, timeout=RECHECK_SECONDS)
+                if late:  # a replica that has moved away meanwhile never answers
+                    with suppress(AegisError):
+                        voters = await self._voters(min(RECHECK_SECONDS, seconds_until(deadline)))
+            missing = tuple(node for node, read in reads.items() if node in voters and _has_failed(read))
+        finally:
+            for read in reads.values():
+                read.cancel()
+                ignore_error(read)
         if missing:
-            raise NotEverywhere(what, tuple(missing), "no answer in time", is_read=is_read)
+            raise NotEverywhere(what, missing, "no answer in time", is_read=is_read)
+
+    async def _voters(self, timeout: float) -> dict[NodeId, str]:
+        """Return where clients connect to each voter, as the leader says."""
+        members = await self._members(timeout=timeout)
+        return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
+
+
+def _has_failed(read: "asyncio.Future[bytes]") -> bool:
+    """Whether a read has ended with an AegisError. Any other error of it is raised."""
+    try:
+        read.result()
+    except AegisError:
+        return True
+    return False

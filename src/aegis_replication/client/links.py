@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import Refused, Unavailable
+from aegis_replication.ids import NodeId
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
 
 
@@ -34,7 +35,7 @@ class Links:
     `on_replies` is told the link and the packets that came, `on_lost` the link that has ended and the reason.
     """
 
-    __slots__ = ("_dialer", "_dialing", "_links", "_on_lost", "_on_replies")
+    __slots__ = ("_dialer", "_dialing", "_links", "_on_lost", "_on_replies", "is_sharded")
 
     def __init__(
         self, dialer: Dialer, on_replies: Callable[[Link, Sequence[bytes]], None], on_lost: Callable[[Link, str], None]
@@ -42,6 +43,7 @@ class Links:
         self._dialer, self._on_replies, self._on_lost = dialer, on_replies, on_lost
         self._links: dict[str, Link] = {}
         self._dialing: dict[str, asyncio.Task[Link]] = {}  # connections that are being made, by address
+        self.is_sharded: bool | None = None  # as the first node has said in its handshake; None: none has yet
 
     async def get(self, address: str, timeout: float) -> Link:
         """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises."""
@@ -72,9 +74,21 @@ class Links:
             )
         finally:
             del self._dialing[address]
+        is_sharded = link.connection.hello.is_sharded
+        if self.is_sharded not in (None, is_sharded):
+            link.connection.close()
+            raise Refused(
+                f"{address} belongs to a cluster {'with' if is_sharded else 'without'} shards, unlike the first node "
+                "that this client reached: check the addresses, and make a new client"
+            )
+        self.is_sharded = is_sharded
         link.heard_at = now()
         self._links[address] = link
         return link
+
+    def addresses(self) -> dict[NodeId, str]:
+        """Return the address of each node's oldest link."""
+        return {link.connection.hello.node: address for address, link in reversed(self._links.items())}
 
     def has(self, link: Link) -> bool:
         """Whether `link` is still in use: not lost, nor replaced by a later one to the same address."""

@@ -15,7 +15,7 @@ from aegis_replication.admin import (
     decode_members,
     encode_admin,
 )
-from aegis_replication.client.arguments import TIMEOUT_SECONDS, seconds_of
+from aegis_replication.client.arguments import TIMEOUT_SECONDS, seconds_of, seconds_until
 from aegis_replication.client.router import Router
 from aegis_replication.consensus.changes import (
     AddLearner,
@@ -38,6 +38,8 @@ OnProgress: TypeAlias = Callable[[MemberList], None]
 
 class MembersClient:
     """The part of a client that tells who the members of a cluster are, and adds, removes and replaces them.
+
+    In a sharded cluster the members, their roles and the leader are those of the catalog's group.
 
     One change is made at a time: a call waits until those before it are over. A call for something that is so already
     changes nothing, so each may be repeated. Errors of changes:
@@ -182,11 +184,14 @@ class MembersClient:
         return decode_members(await self._administer(request, self._deadline(timeout)))
 
     async def _administer(self, request: AdminRequest, deadline: float) -> bytes:
+        """Send the leader a request about members, and return the body of its answer."""
+        return await self._request(wire.ADMIN, request, encode_admin(request), deadline)
+
+    async def _request(self, kind: int, request: object, body: bytes, deadline: float) -> bytes:
         """Send the leader a request and return the body of its answer. While another change goes on, send it again."""
         loop = asyncio.get_running_loop()
-        body = encode_admin(request)
         while True:
-            call = self._router.new_call(wire.ADMIN, request, body, max(deadline - loop.time(), 0.001))
+            call = self._router.new_call(kind, request, body, seconds_until(deadline))
             self._router.send(call)
             try:
                 return await call.future

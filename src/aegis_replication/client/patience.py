@@ -1,9 +1,19 @@
-"""An estimate of how long a leader may be silent before a client asks who leads now."""
+"""How long a client waits: for a silent leader before it asks who leads now, and before it tries again."""
 
+from random import Random
 from typing import Final
 
 PATIENCE_MIN_SECONDS: Final = 0.1  # below the shortest usual election: asked sooner, no node knows anything new
 PATIENCE_MAX_SECONDS: Final = 1.0
+
+PAUSE_FIRST_SECONDS: Final = 0.02
+PAUSE_MAX_SECONDS: Final = 0.25
+
+
+def pause_seconds(failures: int, random: Random) -> float:
+    """Return a pause that is longer after more `failures`, drawn so that clients don't come in step."""
+    longest: float = min(PAUSE_MAX_SECONDS, PAUSE_FIRST_SECONDS * 2 ** min(failures, 10))
+    return longest * random.uniform(0.5, 1.0)
 
 
 class Patience:

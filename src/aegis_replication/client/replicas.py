@@ -8,6 +8,7 @@ from typing import Final
 from aegis_replication import wire
 from aegis_replication.client.calls import Refusal, final_error, reply_text
 from aegis_replication.client.links import Dialer, Link, Links
+from aegis_replication.client.locators import Locator
 from aegis_replication.errors import (
     AegisError,
     DeadlineExceeded,
@@ -25,20 +26,20 @@ CONNECT_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 0.5  # within which a replica has to answer before another one is asked
 PAUSE_SECONDS: Final = 0.02  # after the first failure; so much longer after each, up to 8 times as long
 
+_REFUSALS: Final = {wire.NOT_LEADER: " knows no leader", wire.MOVED: " has no copy"}
+
 Answer = tuple[int, bytes]  # status and body
 
 
 class Replicas:
-    """Asks one replica, and stays with it until it can't answer; then it asks another one."""
+    """Asks one replica of each group, and stays with it until it can't answer; then it asks another one."""
 
-    def __init__(self, dialer: Dialer, endpoints: list[str], group: GroupId, random: Random) -> None:
-        self._endpoints = endpoints  # the list of the client's `Exchange`, which adds nodes that become known
-        self._group = group
+    def __init__(self, dialer: Dialer, random: Random) -> None:
         self._random = random
         self._links = Links(dialer, self._on_replies, self._on_lost)
         self._waiting: dict[int, tuple[Link, asyncio.Future[Answer]]] = {}  # by request number
         self._next_number = 1
-        self._chosen = ""  # the endpoint that is asked; "": to be drawn
+        self._chosen: dict[GroupId, str] = {}  # the address that is asked, drawn at the group's first read
         self._refusal: Refusal | None = None  # makes the error of every read, while the client can't be used
         self._is_closed = False
 
@@ -50,8 +51,10 @@ class Replicas:
                 if not future.done():
                     future.set_exception(refusal())
 
-    async def read(self, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: str | None = None) -> bytes:
-        """Return the answer to `query`, by the node at address `at`, or by any.
+    async def read(
+        self, locator: Locator, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: str | None = None
+    ) -> bytes:
+        """Return the answer to `query` in the group of `locator`, by the node at address `at`, or by any replica.
 
         Raises DeadlineExceeded or Unavailable, with `what` was asked, when no replica could answer in time; Overloaded
         when too many reads wait; and the error that the state machine answered with.
@@ -62,18 +65,19 @@ class Replicas:
             raise Overloaded(f"{READS_MAX:,} reads wait in this client already: send again later")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        body = wire.encode_read(staleness_ms, query)
+        body = locator.generation + wire.encode_read(staleness_ms, query)
         trouble, attempts, was_sent = "no node has answered yet", 0, False
         while (left := deadline - loop.time()) > 0:
             if self._refusal is not None:
                 raise self._refusal()
             if self._is_closed:
                 raise Unavailable("this client is closed: make a new one")
-            address = self._choose() if at is None else at
+            address = self._choose(locator) if at is None else at
             try:
                 link = await self._links.get(address, min(left, CONNECT_SECONDS))
                 was_sent = True
-                status, answer = await self._ask(link, body, min(deadline - loop.time(), ANSWER_SECONDS))
+                seconds = min(deadline - loop.time(), ANSWER_SECONDS)
+                status, answer = await self._ask(link, locator.group, body, seconds)
             except (Refused, ProtocolError):
                 raise
             except AegisError as error:
@@ -84,36 +88,35 @@ class Replicas:
                 error_ = final_error(status, answer)
                 if error_ is not None:
                     raise error_
-                trouble = (
-                    f"{address}: {reply_text(answer)}" if status != wire.NOT_LEADER else f"{address} knows no leader"
-                )
-            self._leave(address)
+                trouble = address + (_REFUSALS.get(status) or f": {reply_text(answer)}")
+            self._leave(locator, address, attempts)
             attempts += 1
             pause = PAUSE_SECONDS * min(attempts, 8) * self._random.uniform(0.5, 1.0)
             await asyncio.sleep(min(pause, max(deadline - loop.time(), 0.0)))
-        text = f"{what}: no replica could answer within {timeout:g} s; {trouble}"
+        text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{trouble}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
-    def _choose(self) -> str:
-        """Return the address of the replica that is asked, drawn at the first read."""
-        if not self._chosen:
-            self._chosen = self._random.choice(self._endpoints)
-        return self._chosen
+    def _choose(self, locator: Locator) -> str:
+        """Return the address of the group's replica that is asked, drawn at the first read."""
+        if locator.group not in self._chosen:
+            self._chosen[locator.group] = self._random.choice(locator.candidates(0))
+        return self._chosen[locator.group]
 
-    def _leave(self, address: str) -> None:
-        """Ask another replica than that at `address` from now on, if another is known."""
-        if self._chosen == address:
-            others = [each for each in self._endpoints if each != address]
-            self._chosen = self._random.choice(others) if others else address
+    def _leave(self, locator: Locator, address: str, failures: int) -> None:
+        """Ask another replica of the group than that at `address` from now on, if another is known."""
+        locator.on_missed()
+        if self._chosen.get(locator.group) == address:
+            others = [each for each in locator.candidates(failures) if each != address]
+            self._chosen[locator.group] = self._random.choice(others) if others else address
 
-    async def _ask(self, link: Link, body: bytes, seconds: float) -> Answer:
+    async def _ask(self, link: Link, group: GroupId, body: bytes, seconds: float) -> Answer:
         """Send one request and return its answer. Raises Unavailable if none comes within `seconds`."""
         number = self._next_number
         self._next_number += 1
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (link, future)
         try:
-            link.connection.send(wire.encode_request(wire.READ, self._group, number, body))
+            link.connection.send(wire.encode_request(wire.READ, group, number, body))
             async with asyncio.timeout(seconds):
                 return await future
         except TimeoutError:

@@ -10,11 +10,10 @@ from aegis_replication.client.calls import Call, no_room_error, reply_text
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.leadership import Leadership
 from aegis_replication.client.links import Link
+from aegis_replication.client.locators import Locator
+from aegis_replication.client.patience import pause_seconds
 from aegis_replication.errors import ProtocolError, Refused
-from aegis_replication.ids import GroupId
 
-PAUSE_FIRST_SECONDS: Final = 0.02
-PAUSE_MAX_SECONDS: Final = 0.25
 CROWDED_SECONDS: Final = 1.0  # since a call found no room: until then an answer to another is no reason to hurry
 
 # Refused for want of room, calls go out again little by little: so many bytes at first, until one of them is accepted,
@@ -33,16 +32,16 @@ class Router:
     def __init__(
         self,
         exchange: Exchange,
-        group: GroupId,
+        locator: Locator,
         random: Random,
         *,
         on_session_expired: Callable[[Call], None],
     ) -> None:
         self._exchange = exchange
-        self._group = group
+        self._locator = locator
         self._random = random
         self._on_session_expired = on_session_expired  # told a write whose session the cluster has forgotten
-        self._leadership = Leadership(exchange, group, random, self._on_successor)
+        self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
         self.patience = self._leadership.patience
         self._waiting: list[Call] = []  # to be sent as soon as there is a leader, and no pause
         self._search: asyncio.Task[None] | None = None  # for a leader
@@ -55,7 +54,7 @@ class Router:
     @property
     def trouble(self) -> str:
         """What went wrong last, for the error of a call that gets no answer."""
-        return self._leadership.trouble
+        return self._locator.label + self._leadership.trouble
 
     def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
         """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
@@ -68,7 +67,7 @@ class Router:
         """Send a call to the leader, now or as soon as there is one."""
         leader = self._leadership.leader
         if leader is not None:
-            self._exchange.send(call, leader, self._group)
+            self._exchange.send(call, leader, self._locator.group, self._locator.generation)
         else:
             self._waiting.append(call)
             self._send_waiting()
@@ -95,6 +94,12 @@ class Router:
         elif status == wire.NOT_LEADER:
             self._waiting.append(call)
             self._leadership.on_not_leader(link, body)
+            self._leave(link)
+        elif status == wire.MOVED:  # the session has moved with the shard, so the call keeps its place in it
+            self._waiting.append(call)
+            self._leadership.trouble = f"{link.address} says that it has moved"
+            self._locator.on_missed()
+            self._start_pause()
             self._leave(link)
         elif status == wire.UNKNOWN:
             call.is_unsure = True
@@ -152,7 +157,7 @@ class Router:
                 return
             if call.number in self._exchange.calls:
                 sent_bytes += len(call.body)
-                self._exchange.send(call, leader, self._group)
+                self._exchange.send(call, leader, self._locator.group, self._locator.generation)
 
     async def _find_leader(self) -> None:
         """Look for the leader until it is found or no call waits, and send it what waits."""
@@ -190,10 +195,9 @@ class Router:
             self._send_waiting()
 
     def _next_pause_seconds(self) -> float:
-        """Return a longer pause each time until an answer comes, drawn so that clients don't come in step."""
+        """Return a longer pause each time until an answer comes."""
         self._failures += 1
-        longest: float = min(PAUSE_MAX_SECONDS, PAUSE_FIRST_SECONDS * 2 ** min(self._failures, 10))
-        return longest * self._random.uniform(0.5, 1.0)
+        return pause_seconds(self._failures, self._random)
 
     # --- the end ---
 

@@ -71,7 +71,8 @@ class Transaction:
 
     A block that reads several keys one by one may see one from before and another from after somebody else's
     transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
-    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded.
+    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
+    must be keys of one shard, else it raises InvalidCommand and writes nothing.
     """
 
     __slots__ = (

@@ -11,10 +11,10 @@ import msgspec
 from aegis_replication import wire
 from aegis_replication.client.calls import Call
 from aegis_replication.client.exchange import Exchange
+from aegis_replication.client.locators import Locator
 from aegis_replication.client.router import Router
 from aegis_replication.client.session import Session
 from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
-from aegis_replication.ids import GroupId
 from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, encode_open
 
 
@@ -26,16 +26,16 @@ class Writer:
 
     __slots__ = ("_exchange", "_opening", "_queue", "_session", "router")
 
-    def __init__(self, exchange: Exchange, group: GroupId, random: Random) -> None:
-        self.router = Router(exchange, group, random, on_session_expired=self._on_session_expired)
+    def __init__(self, exchange: Exchange, locator: Locator, random: Random) -> None:
+        self.router = Router(exchange, locator, random, on_session_expired=self._on_session_expired)
         self._exchange = exchange
         self._session = Session(b"")
         self._opening: Call | None = None  # the call that opens the next session
         # Writes without a place in the session yet, in the order they came. Bounded by the exchange's CALLS_MAX.
         self._queue: deque[Call] = deque()
 
-    def write(self, command: Any, timeout: float, *, name: str = "") -> "asyncio.Future[bytes]":
-        """Send a command. The future holds the body of its OK reply, or the error that ended the call.
+    def write(self, command: Any, timeout: float, name: str = "") -> Call:
+        """Send a command. The call's future holds the body of its OK reply, or the error that ended the call.
 
         Errors call the command `name`; "": as it describes itself.
         """
@@ -47,7 +47,7 @@ class Writer:
         else:
             self._queue.append(call)
             self._send_queued()
-        return call.future
+        return call
 
     def _send(self, call: Call) -> None:
         """Give a write the next sequence of the session, and send it."""

@@ -11,7 +11,10 @@ from aegis_replication.atomic_commit import TransactionState
 from aegis_replication.client import batch, client, transactions
 from aegis_replication.client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication.client.client import Found, NodeStatus
+from aegis_replication.ids import GroupId
 from aegis_replication.loop_thread import LoopThread, background
+from aegis_replication.management import ManagementRequest, ShardOverview
+from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.sync.machines import MachineProxy
@@ -98,7 +101,8 @@ class Transaction:
 
     A block that reads several keys one by one may see one from before and another from after somebody else's
     transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
-    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded.
+    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
+    must be keys of one shard, else it raises InvalidCommand and writes nothing.
     """
 
     _inner: transactions.Transaction
@@ -198,6 +202,9 @@ class Client(MembersClient, BackupClient):
     Keys and values are bytes, or text, which is stored as UTF-8. A key's version is the number of the write that set
     it, counted over all keys; 0 stands for a key that is absent.
 
+    In a sharded cluster each shard counts its own versions. A call over several shards is current in each of them, but
+    not of one moment. A batch or transaction must keep to one shard, as keys with one hash tag do: `{user7}/name`.
+
     Every call takes `timeout=` in seconds; without it, the client's own counts. Until then the client looks for the
     leader, follows it when it changes, and repeats what was refused or lost. No write is applied twice by that.
 
@@ -269,8 +276,8 @@ class Client(MembersClient, BackupClient):
     ) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        All are of one moment if they fit one reply (about 1 MiB, 10,000 keys). With more, each is current by itself.
-        The options are those of `get`.
+        All are of one moment if they are in one shard and fit one reply (about 1 MiB, 10,000 keys). Otherwise each is
+        current by itself. The options are those of `get`.
         """
         return self._thread.call(
             self._inner.get_many(
@@ -338,8 +345,8 @@ class Client(MembersClient, BackupClient):
             more = db.list(prefix="user/", cursor=page.cursor)  # unless page.cursor is None: that was the last
 
         The range is all keys that begin with `prefix`; or those from `start` up to `end`, without `end` itself; or all
-        keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB. Each page is current by itself. The other
-        options are those of `get`.
+        keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB for each shard. Each page is current by
+        itself. The other options are those of `get`.
         """
         return self._thread.call(
             self._inner.list(
@@ -427,6 +434,8 @@ class Client(MembersClient, BackupClient):
         The range is all keys that begin with `prefix`, or those from `start` up to `end`, without `end` itself. With
         `limit`, only the first `limit` of them are removed. Raises InvalidArgument if no range is given; `start=""`
         removes everything.
+
+        In a sharded cluster each shard removes its keys by itself. If only some do, it raises OutcomeUnknown.
         """
         return self._thread.call(
             self._inner.delete_range(
@@ -461,7 +470,7 @@ class Client(MembersClient, BackupClient):
         The result is true if all was done, and its `results` are those of the operations. It is false, and nothing was
         done, if a condition doesn't hold or a CompareAndSet among the operations fails; then `failed` is the position
         of the first of these, with conditions counted before operations, from 0. Raises NotAnInteger, and nothing was
-        done, if an Increment fails.
+        done, if an Increment fails. Raises InvalidCommand, and nothing was sent, for keys of several shards.
         """
         return self._thread.call(
             self._inner.write_batch(operations, conditions, consistency=consistency, timeout=timeout)
@@ -507,7 +516,7 @@ class Client(MembersClient, BackupClient):
             is_reserved = shop.reserve("teapot", 3)
 
         Each method also takes `timeout=`, and queries take the options of `get`. What it raises is that of `call` and
-        `query`.
+        `query`. A sharded cluster has no such class: InvalidCommand is raised, here or by the first method.
         """
         return MachineProxy.around(self._inner.machine(cls), self._thread)
 
@@ -547,6 +556,28 @@ class Client(MembersClient, BackupClient):
                 **kwargs,
             )
         )
+
+    def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
+        """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
+
+        Any node answers, from its copy of the catalog, which may be a moment behind. No leader is needed.
+        """
+        return self._thread.call(self._inner.shard_map(timeout=timeout))
+
+    def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
+        """Return the id of the shard that holds `key`; 1 if the cluster isn't sharded. Only a first call asks nodes."""
+        return self._thread.call(self._inner.shard_of(key, timeout=timeout))
+
+    def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
+        """Send the catalog's leader a request of `aegis_replication.management`, and return the shards and nodes.
+
+            overview = db.manage(SetNodeState("n2", "draining"))
+
+        It returns when the request is accepted; the moves follow. `Cluster` makes the same requests and waits for them.
+        Raises InvalidCommand if the cluster isn't sharded, ChangeRefused if the request can't be met, and ChangePending
+        if other moves were in its way until the call timed out.
+        """
+        return self._thread.call(self._inner.manage(request, timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> tuple[NodeStatus, ...]:
         """Ask every known node how it is, and return a NodeStatus of each, ordered by name.

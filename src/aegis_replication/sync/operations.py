@@ -18,6 +18,8 @@ from aegis_replication.storage.backup_file import BackupHead
 class MembersClient:
     """The part of a client that tells who the members of a cluster are, and adds, removes and replaces them.
 
+    In a sharded cluster the members, their roles and the leader are those of the catalog's group.
+
     One change is made at a time: a call waits until those before it are over. A call for something that is so already
     changes nothing, so each may be repeated. Errors of changes:
 
@@ -182,6 +184,7 @@ class BackupClient:
 
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.
+        Raises InvalidCommand if the cluster is sharded.
         """
         return self._thread.call(
             self._inner.backup(path, overwrite=overwrite, on_progress=on_progress, timeout=timeout)

@@ -1,0 +1,79 @@
+"""A client's writes and reads in one Raft group, at each consistency level."""
+
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+from aegis_replication import wire
+from aegis_replication.admin import MemberList, Members, decode_members, encode_admin
+from aegis_replication.client.calls import describe
+from aegis_replication.client.exchange import Exchange
+from aegis_replication.client.levels import ALL, READINGS, Reading, Voters
+from aegis_replication.client.locators import Locator
+from aegis_replication.client.replicas import Replicas
+from aegis_replication.client.writer import Writer
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    Command,
+    GetMany,
+    Item,
+    Stats,
+    decode_result,
+    encode_query,
+)
+
+_STATS: Final = encode_query(Stats())  # the shortest query about keys and values
+
+
+class Group:
+    """The only group of a cluster, or one shard. It has its own leader and session, and shares the connections.
+
+    Errors call a command or query `name`; "": as it describes itself.
+    """
+
+    __slots__ = ("_exchange", "_read_replica", "_voters", "router", "writer")
+
+    def __init__(self, exchange: Exchange, replicas: Replicas, locator: Locator, random: Random) -> None:
+        self._exchange = exchange
+        self.writer = Writer(exchange, locator, random)
+        self.router = self.writer.router
+        self._read_replica = partial(replicas.read, locator)
+        self._voters = Voters(self._members, self._read_replica)
+
+    async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
+        """Send a command and return its result. For the level "all", wait until every voter shows it."""
+        call = self.writer.write(command, seconds, name)
+        result = decode_result(type(command), await call.future)
+        if (consistency or self._exchange.consistency_level) == ALL:
+            await self._voters.wait_shown(call.what, _STATS, call.deadline, is_read=False)
+        return result
+
+    async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
+        """Ask any query as `reading` says, and return the body of its answer. None: by the cluster's default level."""
+        if reading is None:
+            level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
+            reading = READINGS[level]
+        if reading.staleness_ms is not None:
+            return await self._read_replica(name or describe(query), encode_query(query), reading.staleness_ms, seconds)
+        call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
+        self.router.send(call)
+        answer = await call.future
+        if reading.is_everywhere:
+            await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
+        return answer
+
+    async def get_many(
+        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str
+    ) -> list[Item | None]:
+        """Return what `keys` hold, in their order. Large answers take several requests, with `seconds` for each."""
+        found: list[Item | None] = []
+        while len(found) < len(keys):
+            query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
+            found += decode_result(GetMany, await self.ask(query, reading, seconds, name))
+        return found
+
+    async def _members(self, *, timeout: float) -> MemberList:
+        """Return the group's members as its leader sees them."""
+        call = self.router.new_call(wire.ADMIN, Members(), encode_admin(Members()), timeout)
+        self.router.send(call)
+        return decode_members(await call.future)

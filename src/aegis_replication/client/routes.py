@@ -1,0 +1,188 @@
+"""What a client knows of a cluster's shards: whether there are any, their map, and the addresses of the nodes."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from math import inf
+from random import Random
+from typing import Any, Final
+
+from aegis_replication import wire
+from aegis_replication.client.arguments import seconds_until
+from aegis_replication.client.calls import Call, Declined, why_leaderless
+from aegis_replication.client.exchange import ASK_SECONDS, Exchange
+from aegis_replication.client.links import Link, ignore_error
+from aegis_replication.client.patience import Patience, pause_seconds
+from aegis_replication.errors import AegisError, ProtocolError, Refused, Unavailable
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.management import Routes, decode_routes
+from aegis_replication.shard.map import ShardMap
+from aegis_replication.transport.addresses import is_unreachable
+
+NEXT_NODE_SECONDS: Final = 0.1  # for a node to answer with its routes before the next one is asked, too
+
+
+class RouteTable:
+    """Fetches the shard map from any node, for all calls of a client at once.
+
+    It is the `Sender` of the calls that wait for the map. They are never sent, and time out like any other.
+    """
+
+    def __init__(self, exchange: Exchange, random: Random) -> None:
+        self._exchange, self._random = exchange, random
+        self.map: ShardMap | None = None  # None: not fetched yet, or the cluster has no shards
+        self._revision = 0
+        self._addresses: dict[NodeId, str] = {}
+        self._waiting: list[Call] = []
+        self._fetching: asyncio.Task[None] | None = None
+        self._fetched_at = -inf
+        self._is_status_due = True  # a node's status has the cluster's default level, which a restart may change
+        self.trouble = "no node has answered yet"
+        self.patience = Patience()
+        exchange.senders.append(self)
+
+    async def fetch(self, asked: Any, timeout: float) -> float:
+        """Wait until a node has said which shards there are, and return the seconds that are left of `timeout`.
+
+        Raises Unavailable, which names the call `asked`, if none has in time; Refused or ProtocolError if all refuse.
+        """
+        call = self._exchange.new_call(self, wire.ROUTES, asked, b"", timeout)
+        self._waiting.append(call)
+        self.refresh(0.0)
+        await call.future
+        return seconds_until(call.deadline)
+
+    def refresh(self, age_seconds: float) -> None:
+        """Fetch the map in the background, unless that is under way or was tried in the last `age_seconds`."""
+        loop = self._exchange.loop
+        is_idle = self._fetching is None or self._fetching.done()
+        if is_idle and loop.time() >= self._fetched_at + age_seconds and not self._exchange.is_closed:
+            self._fetching = loop.create_task(self._fetch_for_all())
+
+    def voter_addresses(self, shard: GroupId) -> list[str]:
+        """Return the known addresses of the nodes that should hold `shard`. One in use goes before an announced one."""
+        assert self.map is not None, f"shard {shard} without a map"
+        addresses = self._addresses | self._exchange.links.addresses()
+        return [addresses[node] for node in self.map[shard].voters if node in addresses]
+
+    # --- fetching ---
+
+    async def _fetch_for_all(self) -> None:
+        """Ask the nodes once, and again after pauses as long as calls wait; then end those calls."""
+        exchange, failures = self._exchange, 0
+        while errors := await self._fetch_once():
+            if all(isinstance(error, Refused | ProtocolError) for error in errors):
+                for call in self._waiting:
+                    exchange.fail(call, errors[0])
+            self._waiting = [call for call in self._waiting if not call.future.done()]
+            if not self._waiting:
+                return
+            failures += 1
+            await asyncio.sleep(pause_seconds(failures, self._random))
+        waiting, self._waiting = self._waiting, []
+        for call in waiting:
+            exchange.end(call)
+            if not call.future.done():
+                call.future.set_result(b"")
+
+    async def _fetch_once(self) -> list[AegisError]:
+        """Learn from a handshake whether there are shards, and then their map. Returns the errors if no node told."""
+        exchange, links = self._exchange, self._exchange.links
+        self._fetched_at = exchange.loop.time()
+        errors = []
+        if links.is_sharded is None:
+            errors = await self._ask_any(partial(links.get, timeout=ASK_SECONDS), exchange.endpoints, 0.0)
+        if not links.is_sharded:
+            return errors
+        connected = set(links.addresses().values())
+        addresses = sorted(exchange.endpoints, key=lambda address: (address not in connected, self._random.random()))
+        return await self._ask_any(self._ask_routes, addresses, NEXT_NODE_SECONDS)
+
+    async def _ask_any(
+        self, ask: Callable[[str], Coroutine[Any, Any, Any]], addresses: Sequence[str], next_seconds: float
+    ) -> list[AegisError]:
+        """Run `ask` for one address after another until it succeeds; return all its errors if it never does.
+
+        The next node is asked when one has failed, or has been silent for `next_seconds`; with 0, all are at once.
+        """
+        left, asking, errors = [*addresses], set[asyncio.Task[Any]](), list[AegisError]()
+        try:
+            while left or asking:
+                if left:
+                    task = asyncio.create_task(ask(left.pop(0)))
+                    task.add_done_callback(ignore_error)
+                    asking.add(task)
+                if left and not next_seconds:
+                    continue
+                timeout = next_seconds if left else None
+                done, asking = await asyncio.wait(asking, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    try:
+                        task.result()
+                    except AegisError as error:
+                        errors.append(error)
+                        self.trouble = "; ".join(map(str, errors))
+                    else:
+                        return []
+        finally:
+            for task in asking:
+                task.cancel()
+        return errors
+
+    async def _ask_routes(self, address: str) -> None:
+        """Take the routes of the node at `address`. Raises Unavailable while that node knows no shards."""
+        report: dict[str, Any] = {}
+        if self._is_status_due:
+            _, report = await self._exchange.ask_status(address)
+        try:
+            _, body = await self._exchange.ask_node(address, wire.ROUTES, CATALOG_GROUP, b"", "routes")
+        except Declined:
+            if report and not report.get("groups", {}).get(str(CATALOG_GROUP), {}).get("leader"):
+                raise Unavailable(f"{address} has no shards yet, and {why_leaderless(report)}") from None
+            raise
+        self._is_status_due = False
+        self._adopt(decode_routes(body), address)
+
+    def _adopt(self, routes: Routes, address: str) -> None:
+        """Note the addresses in `routes`, and their map unless a newer one is known."""
+        found = ShardMap(routes.strategy, routes.shards)
+        if self.map is not None and _ranges(found) != _ranges(self.map):
+            why = f"{address} has other shards than the cluster had at this client's first call: make a new client"
+            self._exchange.refuse(partial(Refused, why))
+            return
+        if routes.revision >= self._revision:
+            self.map, self._revision = found, routes.revision
+        reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
+        self._addresses |= reachable
+        in_use = self._exchange.links.addresses()
+        self._exchange.add_endpoints(each for node, each in reachable.items() if node not in in_use)
+
+    # --- as a Sender ---
+
+    def on_answered(self, now: float) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_room(self) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_lost(self, link: Link, reason: str) -> None:
+        """Ask for a status with the next routes: the node may start again with other settings."""
+        self._is_status_due = True
+
+    def stop(self) -> None:
+        """Forget the calls that wait: they are about to end."""
+        self._waiting.clear()
+
+    async def close(self) -> None:
+        """Stop fetching."""
+        if self._fetching is not None:
+            self._fetching.cancel()
+            await asyncio.gather(self._fetching, return_exceptions=True)
+
+
+def _ranges(shards: ShardMap) -> list[tuple[GroupId, bytes, int]]:
+    """Return the part of a map that no move changes: each shard's id, first token and generation."""
+    return [(shard.id, shard.start, shard.generation) for shard in shards]
