@@ -21,6 +21,7 @@ app = App(
     help_epilogue=examples(
         "aegis simulate --seeds 500",
         "aegis simulate --seed 7 -o json",
+        "aegis simulate --shards 8 --seeds 200",
         "aegis simulate --mutant list",
         "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and promise named",
         "aegis simulate --machine package.module:Class --seeds 100",
@@ -38,6 +39,7 @@ def simulate(
     seeds: int | None = None,
     seed: int | None = None,
     first_seed: int = 0,
+    shards: int | None = None,
     mutant: str | None = None,
     machine: str | None = None,
     workers: int = 2,
@@ -57,6 +59,8 @@ def simulate(
         One run with this seed.
     first_seed
         Where the seeds of --seeds begin.
+    shards
+        Play clusters with so many shards, whose nodes are added, drained, lost and replaced meanwhile.
     mutant
         Run with this known mistake built in, which must be found; "list" lists them.
     machine
@@ -92,6 +96,7 @@ def simulate(
             wanted,
             mutant=mutant,
             machine=machine,
+            shards=shards,
             workers=workers,
             stop_at_first=stop_at_first,
             on_report=on_report,
@@ -99,7 +104,8 @@ def simulate(
         shown.end()
     if failed:
         again = f"aegis simulate --seed {report.failures[0].seed}" if report.failures else "aegis simulate"
-        options = "".join(f" --{name} {given}" for name, given in (("mutant", mutant), ("machine", machine)) if given)
+        chosen = {"shards": shards, "mutant": mutant, "machine": machine}
+        options = "".join(f" --{name} {given}" for name, given in chosen.items() if given)
         say(f"aegis: {len(failed)} of {len(done)} runs failed; once more: {again}{options}")
     if record is not None and report.failures:
         save_recording(record, report)
@@ -160,6 +166,7 @@ def _print_report(report: Report, output: str) -> None:
         "operations_acknowledged": report.operations_acknowledged,
         "operations_unknown": report.operations_unknown,
         "elections": report.elections,
+        **({"shards": report.shards, "moves": report.moves} if report.shards else {}),
         "faults": ", ".join(f"{kind} {count:,}" for kind, count in report.faults.items() if count),
         "violations": len(report.violations),
         "not_live": len(report.not_live),

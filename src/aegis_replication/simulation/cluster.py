@@ -37,7 +37,7 @@ from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 from aegis_replication.state_machine.user import QUERY_KIND, StateMachine, call, decode_answer, method_of
-from aegis_replication.storage.base import Identity, Storage
+from aegis_replication.storage.base import FORMAT_FIRST, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage
 
 GROUP: GroupId = 1
@@ -52,6 +52,11 @@ class Cluster:
 
     The nodes start at once. All times are virtual milliseconds. The same arguments and calls always give the same run.
     """
+
+    _watch_type: type[Watch] = Watch
+    _host_type: type[Host] = Host
+    _client_type: type[Client] = Client
+    _directory_format = FORMAT_FIRST
 
     def __init__(
         self,
@@ -85,7 +90,7 @@ class Cluster:
         self.segment_bytes = segment_bytes
         config = config.replace(node_id=names[0], peers=names)
         subject: Subject = UserSubject(machine) if isinstance(machine, type) else machine or KeyValueSubject()
-        self.watch = Watch(
+        self.watch = self._watch_type(
             groups,
             lambda: subject.make_machine(sessions_max, idle_ms),
             lambda: subject.make_model(sessions_max, idle_ms),
@@ -123,12 +128,12 @@ class Cluster:
         disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._speed)
         incarnation = self.clock.random(f"incarnation {name}").getrandbits(64)
         parts = (name, settings, self.clock, disk, self._send, self.watch, self.trace)
-        host = self.hosts[name] = Host(*parts, incarnation=incarnation, is_founder=is_founder)
+        host = self.hosts[name] = self._host_type(*parts, incarnation=incarnation, is_founder=is_founder)
         return host
 
     def _open_storage(self, disk: SimulatedDisk, node: NodeId) -> Storage:
         """Open the data directory on a node's disk."""
-        identity = Identity("simulated", node, self.hosts[node].incarnation)
+        identity = Identity("simulated", node, self.hosts[node].incarnation, self._directory_format)
         return DirectoryStorage.open(f"{ROOT}/data", identity, files=disk, segment_bytes=self.segment_bytes)
 
     # --- packets ---
@@ -215,8 +220,9 @@ class Cluster:
         for client in self.clients.values():
             client.nodes = self.nodes
 
-    def add_operator(self, group: GroupId = GROUP) -> Operator:
-        """Add an operator, who can ask for changes of a group's members."""
+    def add_operator(self, group: GroupId | None = None) -> Operator:
+        """Add an operator, who can ask for changes of the members of `group`, or else of the home group."""
+        group = min(self._groups) if group is None else group
         index = 900 + len(self.operators)
         operator = self.operators[index] = Operator(index, group, self.clock, lambda: self.nodes, self._send)
         return operator
@@ -271,17 +277,17 @@ class Cluster:
 
         Raises Unavailable after 10 s.
         """
-        self.wait_until(lambda: self._current_leader(group) is not None, f"a leader of group {group}")
-        found = self._current_leader(group)
+        self.wait_until(lambda: self.current_leader(group) is not None, f"a leader of group {group}")
+        found = self.current_leader(group)
         assert found is not None, f"group {group} lost its leader between two steps"
         return found
 
-    def _current_leader(self, group: GroupId) -> NodeId | None:
+    def current_leader(self, group: GroupId) -> NodeId | None:
         """Return the node that leads `group` in the highest term, or None."""
         leading = [
             (host.replica(group).raft.term, name)
             for name, host in self.hosts.items()
-            if host.is_up and host.replica(group).raft.is_leader
+            if host.is_up and group in host.engine.replicas and host.replica(group).raft.is_leader
         ]
         return max(leading)[1] if leading else None
 
@@ -340,7 +346,7 @@ class Cluster:
 
     def add_client(self, index: int, choose: Callable[..., Ask] | None, **options: Any) -> Client:
         """Add a client. It sends no requests before its `begin` is called."""
-        client = Client(
+        client = self._client_type(
             index,
             clock=self.clock,
             nodes=self.nodes,
@@ -369,6 +375,10 @@ class Cluster:
                 client.nodes = [self._host(at).node]
         return client
 
+    def group_of(self, key: bytes) -> GroupId:
+        """Return the group in which `put`, `get` and the like keep `key`."""
+        return GROUP
+
     def put(self, key: str | bytes, value: str | bytes) -> int:
         """Set `key`, and return its new version.
 
@@ -376,13 +386,15 @@ class Cluster:
         raises OutcomeUnknown if no answer comes.
         """
         name, text = ask.text_key(key), ask.text_key(value)
-        version: int = self.ask(Ask(GROUP, ask.Put(name, text), ((name, ("put", text)),)))
+        version: int = self.ask(Ask(self.group_of(name), ask.Put(name, text), ((name, ("put", text)),)))
         return version
 
     def send(self, key: str | bytes, value: str | bytes, *, at: NodeId) -> None:
         """Ask the node `at` to set `key`, without waiting for an answer."""
         name, text = ask.text_key(key), ask.text_key(value)
-        self._client_at(at).ask(Ask(GROUP, ask.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0)
+        self._client_at(at).ask(
+            Ask(self.group_of(name), ask.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0
+        )
 
     def get(
         self,
@@ -399,14 +411,16 @@ class Cluster:
         old.
         """
         name = ask.text_key(key)
-        asked = Ask(GROUP, ask.Get(name), ((name, ("get",)),), True, anywhere or staleness_ms > 0, staleness_ms)
+        asked = Ask(
+            self.group_of(name), ask.Get(name), ((name, ("get",)),), True, anywhere or staleness_ms > 0, staleness_ms
+        )
         item = self.ask(asked, at=at, within_ms=within_ms)
         return None if item is None else item[0]
 
     def increment(self, key: str | bytes, by: int = 1) -> int:
         """Add to the number in `key`, and return the sum."""
         name = ask.text_key(key)
-        total: int = self.ask(Ask(GROUP, ask.Increment(name, by), ((name, ("increment", by)),)))
+        total: int = self.ask(Ask(self.group_of(name), ask.Increment(name, by), ((name, ("increment", by)),)))
         return total
 
     def cas(self, key: str | bytes, value: str | bytes, *, expect: str | bytes | None) -> bool:
@@ -415,12 +429,12 @@ class Cluster:
         expected = None if expect is None else ask.text_key(expect)
         version = 0 if expected is None else None
         swap = ask.CompareAndSet(name, text, expect=expected, expect_version=version)
-        return bool(self.ask(Ask(GROUP, swap, ((name, ("cas", text, expected)),)))[0])
+        return bool(self.ask(Ask(self.group_of(name), swap, ((name, ("cas", text, expected)),)))[0])
 
     def delete(self, key: str | bytes) -> bool:
         """Remove `key`, and return whether it was there."""
         name = ask.text_key(key)
-        return bool(self.ask(Ask(GROUP, ask.Delete(name), ((name, ("delete",)),))))
+        return bool(self.ask(Ask(self.group_of(name), ask.Delete(name), ((name, ("delete",)),))))
 
     def call(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """Run a command or query of your own state machine, such as `cluster.call(Inventory.reserve, "teapot", 1)`.

@@ -3,7 +3,7 @@
 `engine.turn.Turn` runs its turns, as on a real machine. Only the clock, the network and the files are simulated.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
@@ -146,6 +146,10 @@ class Host:
         """Return the node's replica of `group`."""
         return self.engine.replicas[group]
 
+    def take_touched(self) -> Mapping[GroupId, Replica]:
+        """Return the replicas that may have changed since the last call."""
+        return self.engine.replicas
+
     @property
     def writes_in_flight(self) -> int:
         """How many writes of this process wait for a flush."""
@@ -180,12 +184,7 @@ class Host:
             f"group {group} {each.base} + {len(each.entries)}" for group, each in sorted(recovered.items())
         )
         self.trace.note(self.node, "starts from", found or "an empty disk")
-        self.engine = ReplicationEngine(
-            node=self.node,
-            groups={group: self._spec(group, recovered.get(group)) for group in self.settings.groups},
-            random=self._random,
-            now_ms=self.own_clock.now_ms,
-        )
+        self.engine = self._make_engine(recovered)
         for replica in self.engine.replicas.values():
             if replica.raft.repair.lacks_state and not self.disk.is_damaged:
                 raise InvariantBroken("starts after every crash", f"{self.node}: {replica.raft.repair.describe()}")
@@ -199,6 +198,11 @@ class Host:
         self.peers, self.connections, self.told_introduction = {}, {}, self.engine.introduction
         self.flushes = 0
         self._schedule_turn(self.clock.now_ms)
+
+    def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
+        """Return the engine of a process that has found `recovered` on its disk."""
+        groups = {group: self._spec(group, recovered.get(group)) for group in self.settings.groups}
+        return ReplicationEngine(node=self.node, groups=groups, random=self._random, now_ms=self.own_clock.now_ms)
 
     def _spec(self, group: GroupId, found: RecoveredGroup | None) -> GroupSpec:
         """Return what the replica of `group` starts from. `found` is what the disk holds of it."""
@@ -317,7 +321,7 @@ class Host:
         if self.state in ("up", "paused"):
             group, message = wire.decode_message(packet[4], packet[5:])
             self._turn.from_peers.append(Received(source, group, message))
-            self.trace.note(self.node, f"<- {source}", message, mark=packet)
+            self.trace.note(self.node, f"<- {source}", ("group", group, message), mark=packet)
             self._schedule_turn(self.clock.now_ms)
 
     def request(self, connection: int, packet: bytes) -> None:

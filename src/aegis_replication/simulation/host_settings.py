@@ -45,6 +45,9 @@ class Watcher(Protocol):
     def on_snapshot(self, host: Any, group: GroupId, meta: SnapshotMeta) -> None:
         """Note that a snapshot is on the disk as a whole and under its name: the node's own, or one of a leader."""
 
+    def on_dropped(self, host: Any, group: GroupId) -> None:
+        """Note that the disk holds nothing of a group any more, which has left the node."""
+
     def on_turn(self, host: Any) -> None:
         """Check the engine after it has handled the events of a turn, before any effect is carried out."""
 

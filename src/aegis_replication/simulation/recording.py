@@ -8,8 +8,7 @@ import msgspec
 
 from aegis_replication import __version__
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument, InvariantBroken
-from aegis_replication.simulation.run import Play, Report, Violation, mutated
-from aegis_replication.simulation.subject import find_subject
+from aegis_replication.simulation.run import Report, Violation, make_play, mutated, violation_of
 
 RECORDING_FORMAT = 1
 
@@ -23,6 +22,7 @@ class Recording(msgspec.Struct, frozen=True):
     mutant: str | None
     violation: Violation
     machine: str | None = None
+    shards: int = 0
 
 
 def save_recording(path: str | Path, report: Report) -> Recording:
@@ -30,7 +30,9 @@ def save_recording(path: str | Path, report: Report) -> Recording:
     if not report.failures:
         raise InvalidArgument("nothing failed: there is no run to record")
     first = report.failures[0]
-    recording = Recording(RECORDING_FORMAT, __version__, first.seed, report.mutant, first, report.machine)
+    recording = Recording(
+        RECORDING_FORMAT, __version__, first.seed, report.mutant, first, report.machine, report.shards
+    )
     Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
     return recording
 
@@ -57,11 +59,11 @@ def replay(recording: Recording, *, last: int = 200, on_line: Callable[[str], An
     `on_line` gets the story as it happens: what the last `last` steps did, line by line.
     """
     with mutated(recording.mutant):
-        play = Play(recording.seed, find_subject(recording.machine))
+        play = make_play(recording.seed, recording.machine, recording.shards)
         if on_line is not None:
             play.cluster.trace.tell(on_line, from_step=max(0, recording.violation.step - last))
         try:
             play.to_the_end()
         except InvariantBroken as broken:
-            return play.violation(broken)
+            return violation_of(play.cluster, broken)
     return None

@@ -11,6 +11,7 @@ from aegis_replication.log import FRAME_HEADER_BYTES, Kind
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS
 from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.standing import holding
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.records import HEADER_BYTES
 
@@ -58,7 +59,7 @@ class Rot:
             return
         group = self._random.choice(sorted(hosts[0].engine.replicas))
         wanted: LogIndex = 0
-        for host in hosts:
+        for host in holding(hosts, group):
             entries = self._entries(host, group)
             if not entries:
                 continue
@@ -130,6 +131,9 @@ class Rot:
 
     def _can_spare(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
         """Are the others a majority, or is one of them as far, by what is flushed there, as any of these?"""
+        hosts, others = holding(hosts, group), holding(others, group)
+        if not hosts:
+            return True
         if all(host.settings.config.format_highest < FORMAT_NEEDED for host in others):
             return False  # nobody could be asked
         # By what all hold, and by what the others do: the newest may be on the struck disks alone.

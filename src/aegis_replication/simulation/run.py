@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import partial
 from multiprocessing import get_context
 from random import Random
 
@@ -17,6 +18,7 @@ from xxhash import xxh3_128
 
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.errors import AegisError, InvalidArgument, InvariantBroken, Unavailable
+from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import (
     altered,
     backups,
@@ -49,6 +51,8 @@ from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
 from aegis_replication.simulation.plan import Plan, about_beginnings, draw_plan
 from aegis_replication.simulation.pressure import about_pressure
+from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.simulation.shards.play import SHARDED_COUNTED, ShardedPlay
 from aegis_replication.simulation.solitude import about_solitude
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
@@ -105,6 +109,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     trace_digest: str = ""
     mutant: str | None = None
     machine: str | None = None
+    shards: int = 0  # of each cluster; 0: the clusters weren't sharded
+    moves: int = 0  # replicas of shards that were copied to another node
 
     @property
     def is_good(self) -> bool:
@@ -116,26 +122,44 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(sorted((*self.violations, *self.not_live), key=lambda each: each.seed))
 
 
-def run(seed: int, *, mutant: str | None = None, machine: str | None = None) -> Report:
+def run(seed: int, *, mutant: str | None = None, machine: str | None = None, shards: int | None = None) -> Report:
     """Play one seed to its end, or to the first broken promise. Equal seeds give equal reports.
 
     `mutant` names a known mistake that is built in meanwhile; `machine` a class of your own ("package.module:Class")
-    that is replicated instead of the key-value machine.
+    that is replicated instead of the key-value machine. With `shards` the cluster has so many shards.
     """
-    subject = find_subject(machine)
+    shards = _shard_count(shards, mutant, machine)
     with mutated(mutant):
-        play = Play(seed, subject)
+        play = make_play(seed, machine, shards)
         violation: Violation | None = None
         undecided = 0
         try:
             play.to_the_end()
         except InvariantBroken as broken:
-            violation = play.violation(broken)
+            violation = violation_of(play.cluster, broken)
         except Undecided:
             undecided = 1
         except AegisError as error:  # named with its seed
-            violation = play.violation(InvariantBroken("no error of the simulation's own", repr(error)))
-    return play.report(violation, undecided, mutant, machine)
+            violation = violation_of(play.cluster, InvariantBroken("no error of the simulation's own", repr(error)))
+    return _report(play.cluster, violation, undecided, mutant, machine)
+
+
+def _shard_count(shards: int | None, mutant: str | None, machine: str | None) -> int | None:
+    """Return how many shards a run has: as given, or as its mutant needs; None for none. Raises InvalidArgument."""
+    if shards is None and mutant is not None:
+        shards = mutants.find(mutant).shards or None
+    if shards is not None and not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(
+            f"shards = {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
+        )
+    if shards is not None and machine is not None:
+        raise InvalidArgument(f"machine {machine!r} can't be sharded, only keys and values can: leave the shards out")
+    return shards
+
+
+def make_play(seed: int, machine: str | None, shards: int | None) -> "Play | ShardedPlay":
+    """Return the run of a seed, ready to be played."""
+    return ShardedPlay(seed, shards) if shards else Play(seed, find_subject(machine))
 
 
 def mutated(name: str | None) -> AbstractContextManager[None]:
@@ -298,38 +322,45 @@ class Play:
         except Unavailable as error:
             raise InvariantBroken("liveness", f"healed, but clients still wait: {error}") from None
 
-    def violation(self, broken: InvariantBroken) -> Violation:
-        """Where and how this run broke a promise."""
-        clock = self.cluster.clock
-        story = tuple(self.cluster.trace.story(last=60))
-        return Violation(self.seed, broken.invariant, broken.detail, clock.steps, clock.now_ms, story)
 
-    def report(self, violation: Violation | None, undecided: int, mutant: str | None, machine: str | None) -> Report:
-        """What this run came to."""
-        cluster = self.cluster
-        is_dead = violation is not None and violation.invariant == "liveness"
-        return Report(
-            seeds=1,
-            events=cluster.clock.steps,
-            simulated_seconds=cluster.clock.now_ms / 1000.0,
-            operations_acknowledged=cluster.journal.acknowledged,
-            operations_unknown=cluster.journal.unknown,
-            faults={kind: cluster.faults[kind] for kind in COUNTED},
-            elections=cluster.watch.elections,
-            violations=(violation,) if violation is not None and not is_dead else (),
-            not_live=(violation,) if violation is not None and is_dead else (),
-            undecided=undecided,
-            trace_digest=cluster.trace.digest if machine is None else self._digest_with_states(),
-            mutant=mutant,
-            machine=machine,
-        )
+def violation_of(cluster: Cluster, broken: InvariantBroken) -> Violation:
+    """Return where and how the run of `cluster` broke a promise."""
+    clock = cluster.clock
+    story = tuple(cluster.trace.story(last=60))
+    return Violation(cluster.seed, broken.invariant, broken.detail, clock.steps, clock.now_ms, story)
 
-    def _digest_with_states(self) -> str:
-        """Return a digest of the trace and of the states of a user's own machine, which the trace doesn't show."""
-        digest = xxh3_128(self.cluster.trace.digest.encode())
-        for group, checker in sorted(self.cluster.watch.machines.items()):
-            digest.update(f"{group} {sorted(checker.digests.items())}".encode())
-        return digest.hexdigest()
+
+def _report(
+    cluster: Cluster, violation: Violation | None, undecided: int, mutant: str | None, machine: str | None
+) -> Report:
+    """Return what the run of `cluster` came to."""
+    sharded = cluster if isinstance(cluster, ShardedCluster) else None
+    is_dead = violation is not None and violation.invariant == "liveness"
+    return Report(
+        seeds=1,
+        events=cluster.clock.steps,
+        simulated_seconds=cluster.clock.now_ms / 1000.0,
+        operations_acknowledged=cluster.journal.acknowledged,
+        operations_unknown=cluster.journal.unknown,
+        faults={kind: cluster.faults[kind] for kind in (SHARDED_COUNTED if sharded else COUNTED)},
+        elections=cluster.watch.elections,
+        violations=(violation,) if violation is not None and not is_dead else (),
+        not_live=(violation,) if violation is not None and is_dead else (),
+        undecided=undecided,
+        trace_digest=cluster.trace.digest if machine is None else _digest_with_states(cluster),
+        mutant=mutant,
+        machine=machine,
+        shards=sharded.sharding.shard_count if sharded else 0,
+        moves=sharded.catalog.moves if sharded else 0,
+    )
+
+
+def _digest_with_states(cluster: Cluster) -> str:
+    """Return a digest of the trace and of the states of a user's own machine, which the trace doesn't show."""
+    digest = xxh3_128(cluster.trace.digest.encode())
+    for group, checker in sorted(cluster.watch.machines.items()):
+        digest.update(f"{group} {sorted(checker.digests.items())}".encode())
+    return digest.hexdigest()
 
 
 # --- many seeds -----------------------------------------------------------------------------------------------------
@@ -340,6 +371,7 @@ def run_many(
     *,
     mutant: str | None = None,
     machine: str | None = None,
+    shards: int | None = None,
     workers: int = 2,
     stop_at_first: bool = False,
     on_report: Callable[[int, Report], None] | None = None,
@@ -354,10 +386,11 @@ def run_many(
     wanted = list(seeds)
     if not wanted:
         raise InvalidArgument("no seeds to run: give at least one")
+    play = partial(run, mutant=mutant, machine=machine, shards=_shard_count(shards, mutant, machine))
     find_subject(machine)
     found: dict[int, Report] = {}
     # Closed at once when it is interrupted: its processes would play on to the last seed.
-    with closing(_reports(wanted, mutant, machine, workers, SURROUNDINGS[0] if machine else None)) as reports:
+    with closing(_reports(wanted, play, workers, SURROUNDINGS[0] if machine else None)) as reports:
         for seed, report in reports:
             found[seed] = report
             if on_report is not None:
@@ -365,7 +398,7 @@ def run_many(
             if stop_at_first and not report.is_good:
                 break
     if machine is not None and all(report.is_good for report in found.values()):
-        with closing(_reports(sorted(found), mutant, machine, workers, SURROUNDINGS[1])) as reports:
+        with closing(_reports(sorted(found), play, workers, SURROUNDINGS[1])) as reports:
             for seed, again in reports:
                 found[seed] = _compared(seed, found[seed], again)
                 if on_report is not None and not found[seed].is_good:
@@ -387,16 +420,16 @@ def _compared(seed: int, first: Report, second: Report) -> Report:
 
 
 def _reports(
-    seeds: list[int], mutant: str | None, machine: str | None, workers: int, surroundings: dict[str, str] | None
+    seeds: list[int], play: Callable[[int], Report], workers: int, surroundings: dict[str, str] | None
 ) -> Generator[tuple[int, Report]]:
     if surroundings is None and (workers <= 1 or len(seeds) <= SEEDS_PER_TASK):
         for seed in seeds:
-            yield seed, run(seed, mutant=mutant, machine=machine)
+            yield seed, play(seed)
         return
     tasks = [seeds[first : first + SEEDS_PER_TASK] for first in range(0, len(seeds), SEEDS_PER_TASK)]
     with ProcessPoolExecutor(max(1, min(workers, len(tasks))), get_context("spawn")) as pool:
         with _environment(surroundings or {}):  # processes start as work is submitted
-            playing = {pool.submit(_run_packed, task, mutant, machine): task for task in tasks}
+            playing = {pool.submit(_run_packed, task, play): task for task in tasks}
         try:
             for done in as_completed(playing):
                 for seed, packed in zip(playing[done], done.result(), strict=True):
@@ -425,14 +458,14 @@ def _environment(variables: dict[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
-def _run_packed(seeds: list[int], mutant: str | None, machine: str | None) -> list[bytes]:
-    return [msgspec.msgpack.encode(run(seed, mutant=mutant, machine=machine)) for seed in seeds]
+def _run_packed(seeds: list[int], play: Callable[[int], Report]) -> list[bytes]:
+    return [msgspec.msgpack.encode(play(seed)) for seed in seeds]
 
 
 def combine(reports: dict[int, Report]) -> Report:
     """The sum of reports by seed; its digest covers theirs in the order of seeds."""
     ordered = [reports[seed] for seed in sorted(reports)]
-    faults: Counter[str] = Counter(dict.fromkeys(COUNTED, 0))
+    faults: Counter[str] = Counter()
     digest = xxh3_128()
     for seed in sorted(reports):
         faults.update(reports[seed].faults)
@@ -451,4 +484,6 @@ def combine(reports: dict[int, Report]) -> Report:
         trace_digest=digest.hexdigest(),
         mutant=ordered[0].mutant,
         machine=ordered[0].machine,
+        shards=ordered[0].shards,
+        moves=sum(each.moves for each in ordered),
     )

@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, Final
 
-from aegis_replication.engine.effects import ReadChunk, SaveSnapshot, SnapshotRequest
-from aegis_replication.engine.events import SnapshotFailed, SnapshotSaved
+from aegis_replication.engine.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest
+from aegis_replication.engine.events import SnapshotFailed, SnapshotSaved, SnapshotsDropped
 from aegis_replication.errors import StorageError
+from aegis_replication.ids import GroupId
 from aegis_replication.simulation.snapshot_chunks import read_chunk, store_chunk
 
 PAUSE_MS: Final = 5.0
@@ -14,12 +15,12 @@ PAUSE_MS: Final = 5.0
 
 
 class SnapshotSaving:
-    """Carries out the engine's requests to save a snapshot, and to read or store a chunk of one.
+    """Carries out the engine's requests to save or drop snapshots, and to read or store a chunk of one.
 
     `guard` does work in the host's process, which a power cut or a failed disk ends.
     """
 
-    __slots__ = ("_guard", "_host", "_is_busy", "_random")
+    __slots__ = ("_guard", "_host", "_is_busy", "_random", "_writers", "stalled_until_ms")
 
     def __init__(
         self,
@@ -31,12 +32,17 @@ class SnapshotSaving:
     ) -> None:
         self._host, self._random = host, random
         self._guard, self._is_busy = guard, is_busy
+        # The snapshots that are being written, by the number of their process and their group.
+        self._writers: dict[tuple[int, GroupId], Any] = {}
+        self.stalled_until_ms = 0.0  # no piece is written before then
 
     def begin(self, request: SnapshotRequest) -> None:
-        """Begin to save a snapshot, or read or store a chunk at once."""
+        """Begin to save a snapshot, or do what else is requested at once."""
         host = self._host
         if isinstance(request, SaveSnapshot):
             self._create_file(request)
+        elif isinstance(request, DropSnapshots):
+            self._drop(request.group)
         elif isinstance(request, ReadChunk):
             read = read_chunk(host.storage.snapshots, request)
             host.disk.faults["rot_sent_snapshot"] += read.is_damaged
@@ -52,6 +58,16 @@ class SnapshotSaving:
             host.disk.faults["state_repaired"] += is_repair
             host.queue_answer(stored)
 
+    def _drop(self, group: GroupId) -> None:
+        """Delete the snapshots of a group that has left the node, and give up the one that is being written."""
+        host = self._host
+        if writer := self._writers.pop((host.life, group), None):
+            writer.abort()
+        host.storage.snapshots.drop(group)
+        host.trace.note(host.node, "has freed group", group)
+        host.watcher.on_dropped(host, group)
+        host.queue_answer(SnapshotsDropped(group))
+
     def _create_file(self, request: SaveSnapshot) -> None:
         """Create the snapshot's file. Its first piece follows a little later."""
         try:
@@ -59,11 +75,14 @@ class SnapshotSaving:
         except StorageError as error:
             self._fail(request, error)
         else:
+            self._writers[self._host.life, request.group] = writer
             self._schedule_piece(self._host.life, request, writer, request.pieces)
 
     def _schedule_piece(self, *arguments: Any) -> None:
         """Have the next piece written after a pause."""
-        self._host.clock.after(self._random.random() * PAUSE_MS, self._write_when_free, *arguments)
+        clock = self._host.clock
+        due_ms = max(clock.now_ms, self.stalled_until_ms) + self._random.random() * PAUSE_MS
+        clock.at(due_ms, self._write_when_free, *arguments)
 
     def _fail(self, request: SaveSnapshot, error: Exception) -> None:
         """Answer that the snapshot couldn't be saved."""
@@ -71,9 +90,9 @@ class SnapshotSaving:
         self._host.queue_answer(SnapshotFailed(request.group))
 
     def _write_when_free(self, life: int, request: SaveSnapshot, writer: Any, pieces: Iterator[bytes]) -> None:
-        """Write the next piece as soon as process `life` is free. Do nothing if it has ended."""
+        """Write the next piece as soon as process `life` is free. Do nothing if the process or the group is gone."""
         host = self._host
-        if life != host.life:
+        if life != host.life or self._writers.get((life, request.group)) is not writer:
             return
         if self._is_busy():
             host.clock.after(1.0, self._write_when_free, life, request, writer, pieces)
@@ -97,4 +116,5 @@ class SnapshotSaving:
             host.trace.note(host.node, "has saved snapshot", request.meta.id)
             host.watcher.on_snapshot(host, request.group, request.meta)
             host.queue_answer(SnapshotSaved(request.group, request.meta, size_bytes))
+        del self._writers[host.life, request.group]
         host.disk.spent_ms = 0.0

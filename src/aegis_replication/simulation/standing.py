@@ -1,6 +1,6 @@
 """The state of a simulated cluster: which nodes run, whether all have caught up, and a description for people."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from aegis_replication.consensus.raft import Raft
 from aegis_replication.ids import GroupId, NodeId
@@ -15,9 +15,14 @@ def running(hosts: Hosts) -> list[Host]:
     return [host for host in hosts.values() if host.is_up]
 
 
+def holding(hosts: Iterable[Host], group: GroupId) -> list[Host]:
+    """Return those of `hosts` that have a replica of `group`."""
+    return [host for host in hosts if group in host.engine.replicas]
+
+
 def hold_the_same(hosts: Hosts, group: GroupId) -> bool:
     """Return whether all members of `group` have applied the same entry, and none has a later one in its log."""
-    rafts = [host.replica(group).raft for host in running(hosts)]
+    rafts = [host.replica(group).raft for host in holding(running(hosts), group)]
     members = max(rafts, key=lambda raft: raft.log.committed).configuration.members
     replicas = [hosts[name].replica(group) for name in sorted(members)]
     if len({(replica.applied, replica.raft.log.last) for replica in replicas}) > 1:

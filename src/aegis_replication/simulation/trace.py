@@ -80,7 +80,7 @@ def describe(detail: Any, width: int = 180) -> str:
         span = f"[{detail.offset}, {after}) of {detail.total_bytes}"
         text = f"InstallSnapshot(term={detail.term}, at={_id(detail.meta.id)}, bytes={span})"
     elif isinstance(detail, LogWrite):
-        parts = [f"number={detail.number}"]
+        parts = [f"group={detail.group}", "gone" if detail.is_gone else f"number={detail.number}"]
         if detail.snapshot is not None:
             parts.append(f"snapshot={_id(detail.snapshot.id)}{' reset' if detail.reset else ''}")
         if detail.hard_state is not None:

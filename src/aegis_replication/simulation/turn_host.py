@@ -34,7 +34,7 @@ class TurnHost:
         for target, group, message in effects.messages:
             if target in host.peers:
                 packet = wire.encode_message(group, message)
-                host.trace.note(host.node, f"-> {target}", message, mark=packet)
+                host.trace.note(host.node, f"-> {target}", ("group", group, message), mark=packet)
                 host.send(host.node, target, packet)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
@@ -46,7 +46,8 @@ class TurnHost:
     def tell(self, effects: Effects) -> None:
         """Note changes of role in the trace."""
         for change in effects.changes:
-            self._host.trace.note(self._host.node, f"becomes {change.role} of term {change.term}:", change.why)
+            why = f"{change.why} (group {change.group})"
+            self._host.trace.note(self._host.node, f"becomes {change.role} of term {change.term}:", why)
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), to clients."""

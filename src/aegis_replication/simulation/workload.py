@@ -19,7 +19,7 @@ from aegis_replication.state_machine.sessions import WINDOW
 
 # fmt: off
 NO_EFFECT: Final = frozenset((wire.NOT_LEADER, wire.OVERLOADED, wire.INVALID, wire.FAILED, wire.DROPPED,
-                              wire.NOT_AN_INTEGER, wire.REFUSED, wire.DISK_FULL, wire.LIMIT_EXCEEDED))
+                              wire.NOT_AN_INTEGER, wire.REFUSED, wire.DISK_FULL, wire.LIMIT_EXCEEDED, wire.MOVED))
 # fmt: on
 """Statuses by which a node promises that this request, as sent there, did nothing."""
 
@@ -255,17 +255,25 @@ class Client:
         group = waiting.asked.group
         target = self._target.get(group)
         if target is None:
-            target = self._target[group] = self._random.choice(self.nodes)
+            target = self._target[group] = self._draw_node(group)
         if waiting.asked.is_anywhere:
-            target = self._random.choice(self.nodes)
+            target = self._draw_node(group)
             body = wire.encode_read(waiting.asked.staleness_ms, ask.encode_query(waiting.asked.body))
-            packet = wire.encode_request(wire.READ, group, number, body)
+            packet = self._packet(wire.READ, group, number, body)
         elif waiting.asked.is_query:
-            packet = wire.encode_request(wire.QUERY, group, number, ask.encode_query(waiting.asked.body))
+            packet = self._packet(wire.QUERY, group, number, ask.encode_query(waiting.asked.body))
         else:
-            packet = wire.encode_request(wire.COMMAND, group, number, self._command(waiting))
+            packet = self._packet(wire.COMMAND, group, number, self._command(waiting))
         self.send(self.site, target, packet)
         self.clock.after(self.timeout_ms * (0.7 + 0.6 * self._random.random()), self._look_after, number, waiting.turn)
+
+    def _draw_node(self, group: GroupId) -> NodeId:
+        """Return a node to ask about `group`, when no leader is known or none is needed."""
+        return self._random.choice(self.nodes)
+
+    def _packet(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
+        """Return the packet of a request."""
+        return wire.encode_request(kind, group, number, body)
 
     def _command(self, waiting: Pending) -> bytes:
         session, sequence = waiting.session, waiting.sequence
@@ -278,7 +286,7 @@ class Client:
         waiting = self.pending.get(number)
         if waiting is not None and waiting.turn == turn:  # no answer came
             if not waiting.asked.is_anywhere:
-                self._target[waiting.asked.group] = self._random.choice(self.nodes)
+                self._target[waiting.asked.group] = self._draw_node(waiting.asked.group)
             self._attempt(number)
 
     # --- answers ---
@@ -309,7 +317,7 @@ class Client:
         group = waiting.asked.group
         hint = _decode(body)[0] if status == wire.NOT_LEADER else None
         if not waiting.asked.is_anywhere:
-            self._target[group] = hint if hint in self.nodes else self._random.choice(self.nodes)
+            self._target[group] = hint if hint in self.nodes else self._draw_node(group)
         waiting.turn += 1  # the timer of the attempt that was answered finds another turn
         self.clock.after(2.0 + self._random.random() * 20.0, self._attempt, waiting.number)
 

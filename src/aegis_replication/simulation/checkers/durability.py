@@ -120,10 +120,11 @@ class DurabilityChecker:
             shadow = self.shadows[node, group] = Shadow()
         return shadow
 
-    def forget(self, node: NodeId) -> None:
-        """The disk of `node` is gone, and another is in its place."""
-        for key in [key for key in self.shadows if key[0] == node]:
-            self._gone[key] = self.shadows.pop(key)
+    def forget(self, node: NodeId, group: GroupId) -> None:
+        """Note that the replica of `group` on `node` is gone: it was freed, or its disk was replaced."""
+        shadow = self.shadows.pop((node, group), None)
+        if shadow is not None:
+            self._gone[node, group] = shadow
 
     def holders(self, group: GroupId, entry: EntryId) -> list[NodeId]:
         """On which nodes' disks `entry` is, for certain, or was before the disk was lost."""

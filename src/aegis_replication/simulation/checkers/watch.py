@@ -8,8 +8,9 @@ from aegis_replication.consensus.messages import StateDigest
 from aegis_replication.engine.effects import Effects
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.events import StatesDiffer
-from aegis_replication.ids import GroupId, LogIndex, NodeId
+from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
+from aegis_replication.shard.reports import Report
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, Shadow
@@ -28,6 +29,7 @@ from aegis_replication.simulation.disk import LOG
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.host_settings import empty_group
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
+from aegis_replication.simulation.standing import holding
 from aegis_replication.simulation.workload import Client, Journal, Pending
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.base import Machine
@@ -94,16 +96,22 @@ class Watch:
 
     def on_recovered(self, host: Host, recovered: Mapping[GroupId, RecoveredGroup]) -> None:
         for group in self.groups:
-            found = recovered.get(group) or empty_group()
-            self.durability.on_recovered(host.node, group, found, is_damaged=host.disk.is_damaged)
-            self.agreement[group].on_restarted(host.node)
-            for entry in found.entries:
-                if entry.index not in found.damaged and host.node not in self.foreign:
-                    self.agreement[group].on_found(host.node, entry)
+            self._check_recovered(host, group, recovered.get(group))
+
+    def _check_recovered(self, host: Host, group: GroupId, found: RecoveredGroup | None) -> None:
+        """Check what a process has found of one group on its disk."""
+        found = found or empty_group()
+        self.durability.on_recovered(host.node, group, found, is_damaged=host.disk.is_damaged)
+        self.agreement[group].on_restarted(host.node)
+        for entry in found.entries:
+            if entry.index not in found.damaged and host.node not in self.foreign:
+                self.agreement[group].on_found(host.node, entry)
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
+            if isinstance(message, Report):
+                continue
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)
             self.members[group].on_sent(node, target, message, host.replica(group))
@@ -136,14 +144,18 @@ class Watch:
         self.durability.shadow(host.node, group).name_snapshot(meta.id)
         check_named(host, group, meta)
 
+    def on_dropped(self, host: Host, group: GroupId) -> None:
+        self._forget_replica(host.node, group)
+
     def on_turn(self, host: Host) -> None:
-        for group, replica in host.engine.replicas.items():
+        for group, replica in host.take_touched().items():
             invariants.check(replica.raft)
             self.agreement[group].on_turn(host.node, replica)
             self.members[group].on_turn(host.node, replica)
             self.pressure[group].on_turn(host.node, replica)
             self.levels[group].on_turn(host.node, replica)
-            self.stamps[group].on_turn(host.node, replica)
+            if group != CATALOG_GROUP:  # its entries carry no time
+                self.stamps[group].on_turn(host.node, replica)
 
     def _format_highest(self, node: NodeId) -> int:
         return int(self.hosts[node].settings.config.format_highest)
@@ -151,13 +163,15 @@ class Watch:
     def forget(self, node: NodeId) -> None:
         """The disk of `node` is gone for good."""
         self.foreign.discard(node)
-        self.durability.forget(node)
-        for machine in self.machines.values():
-            machine.altered.discard(node)
-        for agreement in self.agreement.values():
-            agreement.forget(node)
-        for levels in self.levels.values():
-            levels.forget(node)
+        for group in self.groups:
+            self._forget_replica(node, group)
+
+    def _forget_replica(self, node: NodeId, group: GroupId) -> None:
+        """Note that the next replica of `group` on `node` holds nothing and has promised nothing."""
+        self.durability.forget(node, group)
+        self.machines[group].altered.discard(node)
+        self.agreement[group].forget(node)
+        self.levels[group].forget(node)
 
     def set_aside(self, node: NodeId) -> Callable[[], None]:
         """Another disk is mounted in the place of `node`'s; what comes back says that its own is there again."""
@@ -229,9 +243,10 @@ class Watch:
     def on_end(self, hosts: Sequence[Host], journal: Journal) -> None:
         """All replicas stand at the same entry with the same state, and the history of all clients is linearizable."""
         for group in self.groups:
-            newest = max((host.replica(group).raft for host in hosts), key=lambda raft: raft.log.committed)
+            holders = holding(hosts, group)
+            newest = max((host.replica(group).raft for host in holders), key=lambda raft: raft.log.committed)
             members = newest.configuration.members
-            for host in hosts:
+            for host in holders:
                 if host.node not in members:
                     continue  # it was removed: it stays where it was
                 replica = host.replica(group)

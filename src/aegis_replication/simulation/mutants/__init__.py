@@ -10,6 +10,7 @@ from aegis_replication.simulation.mutants.offline import OFFLINE
 from aegis_replication.simulation.mutants.own_state import OWN_STATE
 from aegis_replication.simulation.mutants.pressure import PRESSURE
 from aegis_replication.simulation.mutants.reads import READS
+from aegis_replication.simulation.mutants.shards import SHARDS
 from aegis_replication.simulation.mutants.stamps import STAMPS
 from aegis_replication.simulation.mutants.storage import STORAGE
 from aegis_replication.simulation.mutants.transfers import TRANSFERS
@@ -28,6 +29,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *TRANSFERS,
     *COMPARISON,
     *STAMPS,
+    *SHARDS,
 )
 
 

@@ -37,6 +37,7 @@ class Mutant(NamedTuple):
     name: str
     leaves_out: str
     patches: tuple[Patch, ...]
+    shards: int = 0  # for a mistake of sharded clusters: how many shards its runs have, unless told otherwise
 
     @contextmanager
     def applied(self) -> Iterator[None]:

@@ -1,0 +1,92 @@
+"""Checks the catalog of a sharded cluster, and what nodes do by it, against the members that shards have committed."""
+
+from collections import defaultdict
+
+from aegis_replication.consensus.configuration import Configuration
+from aegis_replication.consensus.quorum import is_supported
+from aegis_replication.consensus.raft import Raft
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
+from aegis_replication.shard.catalog import Catalog
+
+
+class CatalogChecker:
+    """Knows each revision of the catalog, and the committed members of each group. Raises InvariantBroken."""
+
+    __slots__ = ("_acted_on", "_committed", "_revisions", "members", "newest")
+
+    def __init__(self) -> None:
+        self.newest = Catalog()  # that any node has applied
+        self._revisions: dict[LogIndex, Catalog] = {0: self.newest}
+        # By group: the highest entry that any replica has committed, and the configuration there.
+        self._committed: dict[GroupId, LogIndex] = defaultdict(int)
+        self.members: dict[GroupId, Configuration] = defaultdict(Configuration)
+        # By the incarnation of a data directory: the highest revision that its node has acted on.
+        self._acted_on: dict[int, LogIndex] = defaultdict(int)
+
+    def on_replica(self, raft: Raft) -> None:
+        """Note what a replica has committed, and check the group's members if they have changed."""
+        group, committed = raft.group, raft.log.committed
+        if committed <= self._committed[group]:
+            return
+        before, after = self.members[group], raft.configurations.at(committed)[1]
+        self._committed[group], self.members[group] = committed, after
+        if after.placement < before.placement:
+            detail = f"shard {group} goes from placement {before.placement} back to {after.placement}"
+            raise InvariantBroken("no move is undone", detail)
+        if after is not before:
+            for shard in self.newest.placements if group == CATALOG_GROUP else [group]:
+                self._check_majority(shard)
+
+    def on_applied(self, node: NodeId, catalog: Catalog) -> None:
+        """Check the catalog that `node` has applied: against other nodes', or against the one before if it is new."""
+        if self._revisions.setdefault(catalog.revision, catalog) != catalog:
+            raise InvariantBroken("machines agree", f"{node} has another catalog at revision {catalog.revision}")
+        if catalog.revision <= self.newest.revision:
+            return
+        before, self.newest = self.newest, catalog
+        _check_tokens(catalog)
+        for shard, old in before.placements.items():
+            new = catalog.placements[shard]
+            if len(set(old.shard.voters) - {*new.shard.voters, *new.wiped}) > 1:
+                detail = (
+                    f"revision {catalog.revision} moves shard {shard} from {old.shard.voters} to {new.shard.voters}"
+                )
+                raise InvariantBroken("no plan takes a majority", detail)
+            self._check_majority(shard)
+
+    def _check_majority(self, shard: GroupId) -> None:
+        """Check that a majority of the shard's voters is told to keep it, and belongs to the cluster."""
+        members = self.members[shard]
+        keeping = self.members[CATALOG_GROUP].members.intersection(self.newest.placements[shard].holders)
+        if members.voters and not is_supported(members.voters, members.outgoing, keeping):
+            detail = f"only {sorted(keeping)} keep shard {shard}, whose voters are {members.voters} {members.outgoing}"
+            raise InvariantBroken("no plan takes a majority", detail)
+
+    def on_acting(self, node: NodeId, incarnation: int, revision: LogIndex) -> None:
+        """Check that a node acts on no older catalog than before, also after a restart. With 0 it acts on none."""
+        before = self._acted_on[incarnation]
+        if 0 < revision < before:
+            detail = f"{node} acts on revision {revision} after {before}"
+            raise InvariantBroken("a node's catalog never goes back", detail)
+        self._acted_on[incarnation] = max(before, revision)
+
+    def on_opened(self, node: NodeId, incarnation: int, shard: GroupId) -> None:
+        """Check that a node opens no shard which counts on another data directory of that name."""
+        if self.members[shard].incarnations.get(node, incarnation) != incarnation:
+            detail = f"{node} opens shard {shard}, which knows it by another directory"
+            raise InvariantBroken("a wiped node votes in no shard", detail)
+
+    def on_freed(self, node: NodeId, shard: GroupId) -> None:
+        """Check that neither the shard's committed members nor the newest catalog name the node that frees it."""
+        members, holders = self.members[shard].members, self.newest.placements[shard].holders
+        if node in members or node in holders:
+            detail = f"{node} frees shard {shard}, whose members are {sorted(members)}, and its holders {holders}"
+            raise InvariantBroken("a replica that counts is never freed", detail)
+
+
+def _check_tokens(catalog: Catalog) -> None:
+    """Check that each shard begins where the one before it ends, from the first token to the last."""
+    shards = sorted(catalog.shards, key=lambda shard: shard.start)
+    if [*(shard.start for shard in shards), None] != [b"", *(shard.end for shard in shards)]:
+        raise InvariantBroken("each token is covered once", f"revision {catalog.revision} has {shards}")

@@ -1,0 +1,87 @@
+"""Mistakes in following the catalog: in opening, steering and freeing the replicas of shards."""
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from aegis_replication.consensus.raft import Raft
+from aegis_replication.engine.effects import Effects
+from aegis_replication.engine.shards import steering
+from aegis_replication.engine.shards.engine import ShardedEngine
+from aegis_replication.engine.shards.freeing import Freeing
+from aegis_replication.engine.shards.saved_catalog import SavedCatalog
+from aegis_replication.engine.shards.survey import Survey
+from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from aegis_replication.state_machine.catalog import catalog_of
+
+_SHARDS: Final = 4
+
+
+def _take_applied(saved: SavedCatalog, effects: Effects) -> bool:
+    """Act on whatever the catalog's machine shows, also while it replays old entries."""
+    before, saved.catalog = saved.catalog, catalog_of(saved._home.machine)
+    return saved.catalog.revision != before.revision
+
+
+def _only_silence_hinders(survey: Survey, node: NodeId, placement: Placement, catalog: Catalog) -> str:
+    """Let a shard be placed on any node that answers."""
+    return "" if node in survey.reports else f"{node} doesn't answer"
+
+
+def _end_at_once(freeing: Freeing, shard: GroupId, now_ms: float) -> None:
+    """Let a shard come back as soon as the disk holds nothing of it."""
+    freeing.until_ms[shard] = now_ms
+
+
+def _only_wanted_hold(moved_to: Any, placement: Placement, voters: tuple[NodeId, ...], why: str) -> Placement:
+    """Return a placement that lets the old voters go at once."""
+    moved: Placement = moved_to(placement, voters, why)
+    return replace(moved, holders=tuple(sorted(voters)))
+
+
+SHARDS = (
+    Mutant(
+        "catalog_not_saved",
+        "a node acts on a catalog that its disk doesn't hold as a snapshot, and so on older ones after a restart",
+        (instead(SavedCatalog, "advance", _take_applied),),
+        _SHARDS,
+    ),
+    Mutant(
+        "new_directory_takes_places",
+        "a node with a new data directory opens the shards that the catalog placed on its lost one",
+        (instead(ShardedEngine, "_is_named", lambda engine: engine.node in engine.catalog.nodes),),
+        _SHARDS,
+    ),
+    Mutant(
+        "placed_before_freed",
+        "a shard is placed on a node again that has yet to free its earlier replica",
+        (instead(Survey, "arrival_obstacle", _only_silence_hinders),),
+        _SHARDS,
+    ),
+    Mutant(
+        "no_pause_after_freeing",
+        "a shard may come back to a node while messages of its freed replica are on their way",
+        (instead(Freeing, "on_dropped", _end_at_once),),
+        _SHARDS,
+    ),
+    Mutant(
+        "known_committed_ignored",
+        "an empty replica votes for a member that lacks what the catalog knows to be committed",
+        (instead(Raft, "on_known_committed", lambda raft, entry: None),),
+        _SHARDS,
+    ),
+    Mutant(
+        "outdated_leader_steers",
+        "a shard's leader changes members by an older placement than its log has",
+        (instead(steering, "is_outdated", lambda placement, configuration: False),),
+        _SHARDS,
+    ),
+    Mutant(
+        "freed_before_settled",
+        "a node frees its replica when the move begins, while the shard still counts on it",
+        (around(Placement, "moved_to", _only_wanted_hold),),
+        _SHARDS,
+    ),
+)

@@ -1,0 +1,136 @@
+"""A simulated sharded cluster, and the state at which it must come to rest once its faults are over."""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from aegis_replication import wire
+from aegis_replication.consensus.changes import AddLearner
+from aegis_replication.consensus.configuration import Configuration
+from aegis_replication.engine.shards.specs import ShardOptions
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.management import ManagementRequest, encode_management
+from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, Sharding
+from aegis_replication.shard.planning import Site, place
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.operator import Question
+from aegis_replication.simulation.shards.clients import RoutingClient
+from aegis_replication.simulation.shards.host import ShardedHost
+from aegis_replication.simulation.shards.watch import ShardWatch
+from aegis_replication.simulation.standing import describe_hosts, running
+from aegis_replication.storage.base import FORMAT_SHARDED
+
+_CHUNK_BYTES: Final = 500
+"""The size of a snapshot's chunks: the catalog takes two or three."""
+
+
+def order(request: ManagementRequest) -> Question:
+    """Return a request about shards in the form in which an operator sends it."""
+    return Question(wire.MANAGE, encode_management(request))
+
+
+class ShardedCluster(Cluster):
+    """A Cluster with a catalog and shards. With `zones`, its nodes stand in so many zones in turn."""
+
+    _watch_type, _host_type, _client_type = ShardWatch, ShardedHost, RoutingClient
+    _directory_format = FORMAT_SHARDED
+
+    watch: ShardWatch
+    hosts: dict[NodeId, ShardedHost]  # type: ignore[assignment]
+
+    def __init__(self, nodes: int, sharding: Sharding, *, zones: int = 1, **options: Any) -> None:
+        self.sharding, self._zones = sharding, zones
+        # The ids and ranges of the shards. Only the catalog knows their nodes.
+        self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
+        super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
+        self.period_ms = self._config.election_timeout_max_ms
+
+    def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
+        """Make a node with an empty disk. Only founders are given the settings of the shards."""
+        super()._make_host(name, is_founder=is_founder)
+        host, site = self.hosts[name], Site(zone=f"zone {len(self.hosts) % self._zones}")
+        host.options = ShardOptions(self.sharding if is_founder else None, site)
+        host.settings.limits = replace(host.settings.limits, chunk_bytes=_CHUNK_BYTES)
+        return host
+
+    @property
+    def catalog(self) -> Catalog:
+        """The newest catalog that any node has applied."""
+        return self.watch.catalog.newest
+
+    @property
+    def members(self) -> Configuration:
+        """The committed members of the catalog's group, which are the cluster's nodes."""
+        return self.watch.catalog.members[CATALOG_GROUP]
+
+    def group_of(self, key: bytes) -> GroupId:
+        """Return the shard that holds `key`."""
+        return self.ranges.shard_for_key(key).id
+
+    def joining(self, node: NodeId) -> AddLearner:
+        """Return the request by which `node` joins the cluster."""
+        host, promote = self.hosts[node], len(set(self.members.voters) - {node}) < CATALOG_VOTERS
+        return AddLearner(node, host.introduction.peer_address, host.incarnation, promote)
+
+    def bring_back(self, node: NodeId) -> None:
+        """Start a node again that `retire` has switched off."""
+        self.hosts[node].is_retired = False
+        for client in self.clients.values():
+            client.nodes = self.nodes
+        self.start(node)
+
+    # --- after the faults ---
+
+    def recover(self, *, within_ms: float = 30_000.0) -> None:
+        """End all faults, and let time pass until the cluster has been at rest for a period and a half.
+
+        Raises InvariantBroken("liveness") after `within_ms`.
+        """
+        self.revive()
+        until_ms, since_ms, revision = self.clock.now_ms + within_ms, self.clock.now_ms, 0
+        while self.clock.now_ms - since_ms < 1.5 * self.period_ms:
+            self.run(self.period_ms / 4)
+            unrest = next(self._unrest(), "" if revision == self.catalog.revision else "the catalog goes on changing")
+            if unrest and self.clock.now_ms > until_ms:
+                raise InvariantBroken("liveness", f"{unrest}; {describe_hosts(self.hosts, within_ms)}")
+            if unrest:
+                since_ms, revision = self.clock.now_ms, self.catalog.revision
+
+    def check(self) -> None:
+        """Check that all states are equal, and that the history is linearizable. Call `recover` first."""
+        self.watch.on_end(running(self.hosts), self.journal)
+
+    def _unrest(self) -> Iterator[str]:
+        """Yield what is still to be done before the cluster is at rest."""
+        catalog, leader = self.catalog, self.current_leader(CATALOG_GROUP)
+        if any(client.pending for client in self.clients.values()):
+            yield "clients wait for answers"
+        if not all(operator.is_idle for operator in self.operators.values()):
+            yield "an operator waits for an answer"
+        for placement in catalog.placements.values():
+            yield from self._unrest_of_shard(placement)
+        for node in sorted(self.members.members):
+            host = self.hosts[node]
+            if node not in catalog.nodes or catalog.nodes[node].wanted == "leaving":
+                yield f"{node} is still joining or leaving"
+            elif not host.is_retired and not (host.is_up and host.engine.catalog.revision == catalog.revision):
+                yield f"{node} lacks revision {catalog.revision} of the catalog"
+            elif not host.is_retired and (left := self.watch.on_disk(node) - set(catalog.held_by(node))):
+                yield f"{node} hasn't freed shards {sorted(left)}"
+        overview = self.hosts[leader].engine.manager.overview() if leader else None
+        if overview is None or not overview.is_at_rest or catalog.is_rebalancing:
+            yield f"the manager isn't at rest: {overview}"
+
+    def _unrest_of_shard(self, placement: Placement) -> Iterator[str]:
+        """Yield what a shard lacks: its copies, its wanted leader, or entries on some replica."""
+        shard, hosts = placement.shard.id, [self.hosts[node] for node in placement.shard.voters]
+        replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.engine.replicas]
+        if not placement.is_settled or len(replicas) != self.sharding.replication_factor:
+            yield f"shard {shard} has {len(replicas)} copies at {placement}"
+        elif not replicas[0].raft.is_leader:
+            yield f"{replicas[0].node} doesn't lead shard {shard}"
+        elif any(replica.applied != replicas[0].raft.log.last_index for replica in replicas):
+            yield f"a replica of shard {shard} lags"

@@ -1,0 +1,262 @@
+"""The faults of a sharded cluster: nodes that come, go and die, shards moved by hand, and crashes amid moves."""
+
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Final
+
+from aegis_replication.consensus.changes import Remove
+from aegis_replication.consensus.quorum import is_supported
+from aegis_replication.ids import NodeId
+from aegis_replication.management import MoveReplica, Rebalance, SetNodeState
+from aegis_replication.simulation.clock import Agenda
+from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.operator import Operator, Task, Wish
+from aegis_replication.simulation.rot import Rot
+from aegis_replication.simulation.shards.cluster import ShardedCluster, order
+from aegis_replication.simulation.shards.watch import Step
+from aegis_replication.simulation.standing import holding, running
+
+_NODES_MAX: Final = 7
+
+_CRASHES: Final[Mapping[Step, str]] = {
+    "revising": "manager_killed",
+    "steering": "crash_while_steering",
+    "freeing": "crash_while_freeing",
+}
+
+COUNTED: Final = (
+    "node_added",
+    "node_drained",
+    "node_decommissioned",
+    "node_called_back",
+    "nodes_changed_at_once",
+    "node_removed",
+    "node_lost",
+    "node_back_late",
+    "disk_wiped",
+    "wiped_refused",
+    "stranger_refused",
+    "shard_moved_away",
+    "shard_moved_back",
+    "rebalance_ordered",
+    "snapshots_stalled",
+    *_CRASHES.values(),
+    "replica_freed",
+    "replica_returned",
+)
+
+
+class ShardFaults:
+    """Strikes every few periods, with a choice of the kinds in `_STRIKES` that is drawn for each run."""
+
+    __slots__ = ("_agenda", "_away", "_cluster", "_crashes", "_kinds", "_lost", "_operators", "_random", "_rot")
+
+    def __init__(self, cluster: ShardedCluster, random: Random, rot: Rot) -> None:
+        self._cluster, self._random, self._rot = cluster, random, rot
+        self._agenda = Agenda(cluster.clock)
+        self._operators: list[Operator] = []
+        self._kinds = [ShardFaults.move_and_back, *random.sample(_STRIKES, random.randint(2, 6))]
+        # At which part of the steps of each kind their node crashes.
+        self._crashes = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASHES}
+        self._away: list[NodeId] = []  # switched off until the cluster has replaced them
+        self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
+
+    def begin(self) -> None:
+        """Strike from now on."""
+        self._cluster.watch.on_step = self._on_step
+        self._within(1.0, self._strike)
+
+    def dismiss(self) -> None:
+        """Strike no more, start the nodes that are away, and give up the requests that the cluster doesn't need."""
+        self._agenda.is_over = True
+        for operator in self._operators:
+            operator.forget_what_may()
+        for host in self._cluster.hosts.values():
+            host.stall_snapshots(0.0)
+        while self._away:
+            self._bring_back(self._away[0])
+
+    def add_missing_nodes(self) -> None:
+        """Add nodes until as many stay as the replication factor needs."""
+        cluster, rows = self._cluster, self._cluster.catalog.nodes
+        staying = [node for node in self._nodes() if node not in rows or rows[node].wanted != "leaving"]
+        for _ in range(cluster.sharding.replication_factor - len(staying)):
+            self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
+
+    def _strike(self) -> None:
+        """Let the next fault happen, once the cluster has shards."""
+        if self._cluster.catalog.revision and self._nodes():
+            strike = self._random.choice(self._kinds)
+            self._cluster.trace.note("nemesis", strike.__name__)
+            strike(self)
+        self._within(4.0, self._strike)
+
+    def _within(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
+        """Call `action` at some time within so many periods, unless the faults are over by then."""
+        self._agenda.later(periods * self._cluster.period_ms * self._random.random(), action, *arguments)
+
+    def _nodes(self) -> list[NodeId]:
+        """Return the members of the cluster that aren't switched off."""
+        members = self._cluster.members.members
+        return [node for node in self._cluster.nodes if node in members or not members]
+
+    def _ask(self, kind: str, *wishes: Wish, must: bool = False) -> None:
+        """Have an idle operator ask for `wishes` in order, and count a fault of `kind` if the last is granted."""
+        operator = next((each for each in self._operators if each.is_idle), None)
+        if operator is None:
+            self._operators.append(operator := self._cluster.add_operator())
+
+        def count(wish: Wish, is_done: bool) -> None:
+            self._cluster.faults[kind] += is_done and wish is wishes[-1]
+
+        self._cluster.trace.note("operator", "asks for", list(wishes))
+        operator.do(Task(wishes, count, must=must))
+
+    # --- operators ---
+
+    def add_node(self) -> None:
+        """Have a new node join, or one that has left, with the directory that it had."""
+        cluster = self._cluster
+        outside = sorted(set(cluster.nodes) - cluster.members.members - self._lost)
+        if outside and self._random.random() < 0.5:
+            self._ask("node_added", cluster.joining(self._random.choice(outside)))
+        elif len(cluster.nodes) < _NODES_MAX:
+            self._ask("node_added", cluster.joining(cluster.add_node().node))
+
+    def drain(self) -> None:
+        """Drain a node."""
+        self._set_state("node_drained", SetNodeState(self._random.choice(self._nodes()), "draining"))
+
+    def decommission(self) -> None:
+        """Decommission a node, which may be a dead one."""
+        node = self._random.choice(sorted(self._cluster.members.members))
+        self._set_state("node_decommissioned", SetNodeState(node, "leaving"))
+
+    def _set_state(self, kind: str, request: SetNodeState) -> None:
+        """Ask for a node's state, and half of the time call that off soon."""
+        self._ask(kind, order(request))
+        if self._random.random() < 0.5:
+            self._within(4.0, self._ask, "node_called_back", order(SetNodeState(request.node, "up")))
+
+    def change_at_once(self) -> None:
+        """Add, drain and decommission nodes in the same moment."""
+        self._cluster.faults["nodes_changed_at_once"] += 1
+        self.add_node()
+        self.drain()
+        self.decommission()
+
+    def rebalance(self) -> None:
+        """Ask for balance, also where the cluster doesn't seek it by itself."""
+        self._ask("rebalance_ordered", order(Rebalance()))
+
+    def move_and_back(self) -> None:
+        """Move a replica to another node, and back as soon as the manager allows. Adds a node if none is free."""
+        shard = self._random.choice(self._cluster.catalog.shards)
+        targets = [node for node in self._nodes() if node not in shard.voters]
+        if not targets:
+            self.add_node()
+            return
+        source, target = self._random.choice(shard.voters), self._random.choice(targets)
+        self._ask("shard_moved_away", order(MoveReplica(shard.id, source, target)))
+        self._within(2.0, self._move_back, MoveReplica(shard.id, target, source), 3)
+
+    def _move_back(self, move: MoveReplica, tries: int) -> None:
+        """Ask for `move` while the replica is away, up to `tries` times: an operator gives up before a pause ends."""
+        if move.source in self._cluster.catalog.placements[move.shard].shard.voters:
+            self._ask("shard_moved_back", order(move))
+        if tries > 1:
+            self._within(12.0, self._move_back, move, tries - 1)
+
+    # --- nodes that fall behind ---
+
+    def stall_snapshots(self) -> None:
+        """Keep a node from saving newer catalogs, while its shards go on."""
+        cluster = self._cluster
+        cluster.faults["snapshots_stalled"] += 1
+        host = cluster.hosts[self._random.choice(self._nodes())]
+        host.stall_snapshots(cluster.period_ms * self._random.uniform(2.0, 10.0))
+
+    def send_away(self) -> None:
+        """Switch a node off for longer than the cluster waits for it."""
+        if not self._away and len(self._nodes()) > 2:
+            self._away.append(node := self._random.choice(self._nodes()))
+            self._cluster.retire(node)
+            self._agenda.later(self._cluster.sharding.replace_after_ms, self._within, 12.0, self._bring_back, node)
+
+    def _bring_back(self, node: NodeId) -> None:
+        """Start a node that was away."""
+        row = self._cluster.catalog.nodes.get(node)
+        self._cluster.faults["node_back_late"] += row is not None and row.is_lost
+        self._away.remove(node)
+        self._cluster.bring_back(node)
+
+    def _on_step(self, host: Host, step: Step) -> None:
+        """Perhaps crash a node that takes a step: before its write is durable, or when others have it too."""
+        if self._random.random() < self._crashes[step]:
+            self._within(self._random.choice((0.005, 0.05, 0.1)), self._crash, host, host.life, step)
+
+    def _crash(self, host: Host, life: int, step: Step) -> None:
+        """Crash process `life` of a node, unless it has ended."""
+        if host.life == life:
+            self._cluster.faults[_CRASHES[step]] += 1
+            self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some", "unsynced")))
+
+    # --- directories that are gone ---
+
+    def lose(self) -> None:
+        """Switch a node off for good."""
+        if node := self._give_up_node():
+            self._cluster.faults["node_lost"] += 1
+            self._cluster.retire(node)
+
+    def remove(self) -> None:
+        """Remove a running node without moving its replicas first."""
+        if node := self._give_up_node():
+            self._ask("node_removed", Remove(node))
+
+    def wipe(self) -> None:
+        """Start a node on an empty disk, and have it removed and added again under its name."""
+        cluster = self._cluster
+        if node := self._give_up_node():
+            cluster.wipe(node)
+            cluster.start(node)
+            self._ask("disk_wiped", Remove(node), cluster.joining(node), must=True)
+
+    def _give_up_node(self) -> NodeId | None:
+        """Draw a node whose directory is to go. Returns None if no cluster could be expected to survive that now."""
+        cluster, node = self._cluster, self._random.choice(self._nodes())
+        hosts = [cluster.hosts[name] for name in self._nodes()]
+        homes = [host.engine.home.raft for host in hosts]
+        is_known = all(home.configurations.oldest.incarnations.get(node) for home in homes)
+        is_whole = self._rot.is_free and all(host.is_up for host in hosts) and not self._away
+        if node in self._lost or not (is_known and is_whole and self._can_spare({node, *self._lost})):
+            return None
+        self._lost.add(node)
+        return node
+
+    def _can_spare(self, nodes: set[NodeId]) -> bool:
+        """Whether each group has a majority without `nodes`, by all voters that it has or is to have."""
+        cluster = self._cluster
+        halves = [shard.voters for shard in cluster.catalog.shards]
+        for group in cluster.watch.groups:
+            for host in holding(running(cluster.hosts), group):
+                for configuration in host.replica(group).raft.configurations.held:
+                    halves += [configuration.voters, configuration.outgoing]
+        is_repaired = not any(cluster.catalog.held_by(node) or node in cluster.members.voters for node in self._lost)
+        is_redundant = cluster.sharding.replication_factor >= 3 and is_repaired
+        return is_redundant and all(is_supported(half, (), set(half) - nodes) for half in halves if half)
+
+
+_STRIKES: Final[tuple[Callable[[ShardFaults], None], ...]] = (
+    ShardFaults.add_node,
+    ShardFaults.drain,
+    ShardFaults.decommission,
+    ShardFaults.change_at_once,
+    ShardFaults.rebalance,
+    ShardFaults.move_and_back,
+    ShardFaults.stall_snapshots,
+    ShardFaults.send_away,
+    ShardFaults.lose,
+    ShardFaults.remove,
+    ShardFaults.wipe,
+)

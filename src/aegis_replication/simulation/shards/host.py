@@ -1,0 +1,87 @@
+"""One simulated node of a sharded cluster."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from aegis_replication.consensus.founding import Founding
+from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.engine.effects import Effects
+from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.shards.engine import ShardedEngine
+from aegis_replication.engine.shards.specs import ShardOptions
+from aegis_replication.engine.spec import GroupSpec
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.log import RecoveredGroup
+from aegis_replication.simulation.host import Host
+from aegis_replication.state_machine.base import Machine
+
+
+class WatchedEngine(ShardedEngine):
+    """The production engine with watched machines. It notes which replicas it has worked on, for the checkers."""
+
+    __slots__ = ("_make_machine", "opened", "touched")
+
+    def __init__(self, make_machine: Callable[[NodeId, GroupId], Machine], **arguments: Any) -> None:
+        self._make_machine = make_machine
+        self.opened: dict[GroupId, Replica] = {}  # the newest replica of each group, also if it is closed
+        self.touched: dict[GroupId, Replica] = {}
+        super().__init__(**arguments)
+
+    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
+        """Return a new replica, whose machine reports to the checker of its group."""
+        watched = replace(spec, machine=self._make_machine(self.node, group))
+        replica = self.opened[group] = super()._make_replica(group, watched, founding)
+        return replica
+
+    def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
+        """Note the replicas that had something to do."""
+        self.touched.update(collected)
+        super()._after_collect(collected, effects)
+
+
+class ShardedHost(Host):
+    """A host whose processes run the catalog's group, and the shards that the catalog places there."""
+
+    __slots__ = ("options",)
+
+    engine: WatchedEngine
+    options: ShardOptions
+
+    def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> WatchedEngine:
+        """Return an engine for the catalog's group and all shards on the disk."""
+        return WatchedEngine(
+            self.settings.make_machine,
+            node=self.node,
+            groups={group: self._spec(group, recovered.get(group)) for group in sorted({CATALOG_GROUP, *recovered})},
+            options=self.options,
+            random=self._random,
+            now_ms=self.own_clock.now_ms,
+        )
+
+    def replica(self, group: GroupId) -> Replica:
+        """Return the newest replica of `group`. It may be closed: its last effects are checked after that."""
+        return self.engine.opened[group]
+
+    def take_touched(self) -> Mapping[GroupId, Replica]:
+        """Return the replicas that had something to do since the last call."""
+        touched, self.engine.touched = self.engine.touched, {}
+        return touched
+
+    @property
+    def leads(self) -> bool:
+        """Whether the node leads the catalog. Nearly all lead some shard, which would leave faults no follower."""
+        return self.engine.home.raft.is_leader
+
+    @property
+    def introduction(self) -> Introduction:
+        """What the node says of itself in a handshake."""
+        if self.is_up:
+            return self.told_introduction
+        founding = self.options.founding
+        return replace(super().introduction, is_sharded=True, sharding=founding.describe() if founding else "")
+
+    def stall_snapshots(self, duration_ms: float) -> None:
+        """Write no snapshot for `duration_ms`, as behind a large one. The node acts on an old catalog meanwhile."""
+        self._snapshot_saving.stalled_until_ms = self.clock.now_ms + duration_ms

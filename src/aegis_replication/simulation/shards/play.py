@@ -1,0 +1,153 @@
+"""One seed on a sharded cluster: faults while clients work and shards move, then healing, rest and the last checks."""
+
+from random import Random
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication.consensus.lease import CLOCK_ERROR
+from aegis_replication.engine.spec import ReplicaLimits
+from aegis_replication.errors import InvariantBroken, Unavailable
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.simulation import clocks, transfers
+from aegis_replication.simulation.clocks import ClockPlan, elsewhere
+from aegis_replication.simulation.disk import DiskSpeed
+from aegis_replication.simulation.faults import Nemesis
+from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
+from aegis_replication.simulation.shards import faults
+from aegis_replication.simulation.shards.clients import ShardWorkload
+from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.simulation.standing import describe_hosts
+from aegis_replication.simulation.transfers import TransferPlan
+
+SHARDED_COUNTED: Final = (
+    *(kind for kind in COUNTED if kind != "stranger"),
+    *clocks.COUNTED,
+    *transfers.COUNTED,
+    "states_compared",
+    *faults.COUNTED,
+)
+"""Every kind of fault that the report of a sharded run counts; each must happen in two hundred seeds."""
+
+# A stranger's packets pass the handshake by. But that is where a node keeps strangers from its shards.
+_KINDS: Final = tuple(kind for kind in KINDS if kind != "stranger")
+
+_PERIOD_MS: Final = 200
+"""The longest election timeout. Heartbeats of many groups are most of a run's cost, so a period has few of them."""
+
+
+class ShardedPlay:
+    """One seed, played on a sharded cluster of its own."""
+
+    __slots__ = ("cluster", "faults", "nemesis", "plan", "workload")
+
+    def __init__(self, seed: int, shards: int) -> None:
+        random = Random(f"{seed}/shards")
+        plan = self.plan = _draw_plan(random)
+        clock_plan = _draw_clock_plan(random)
+        transfer_plan = transfers.draw_transfer_plan(random) if random.random() < 0.4 else TransferPlan()
+        sharding = Sharding(
+            shard_count=shards,
+            replication_factor=min(plan.nodes, random.choice((3, 3, 3, 3, 3, 3, 3, 1, 2, 5))),
+            auto_rebalance=random.random() < 0.6,
+            replace_after_ms=random.choice((5, 7)) * _PERIOD_MS,
+        )
+        cluster = self.cluster = ShardedCluster(
+            plan.nodes,
+            sharding,
+            zones=random.choice((1, 1, 1, 2, 3)),
+            seed=seed,
+            config=transfers.quick_to_forget(plan.config(), transfer_plan),
+            weather=plan.weather,
+            speed=DiskSpeed(plan.flush_ms),
+            flush_aside=plan.flush_aside,
+            sessions_max=plan.sessions_max,
+            idle_ms=plan.idle_ms,
+            segment_bytes=plan.segment_bytes,
+            priorities=plan.priorities,
+            lease=clock_plan.lease,
+            clock_error=clock_plan.clock_error,
+            compare_every_ms=1_000.0 if random.random() < 0.15 else float("inf"),
+            limits=ReplicaLimits(frame_bytes=plan.segment_bytes // 4, frame_commands=plan.frame_commands),
+        )
+        cluster.network.is_orderly = random.random() < 0.75
+        self.workload = ShardWorkload(cluster.ranges, plan.skew)
+        self.nemesis = Nemesis(cluster, plan, clock_plan, transfer_plan)
+        self.faults = faults.ShardFaults(cluster, cluster.clock.random("shard faults"), self.nemesis.rot)
+        for index in range(1, plan.clients + 1):
+            cluster.add_client(
+                index,
+                elsewhere(self.workload.choose, clock_plan.reads_elsewhere),
+                pause_ms=plan.pause_ms,
+                timeout_ms=_PERIOD_MS,
+                without_session=plan.without_session,
+                on_result=self.workload.learn,
+            )
+
+    def to_the_end(self) -> None:
+        """Play faults, healing and the last checks. Raises InvariantBroken at the step that breaks a promise."""
+        cluster = self.cluster
+        if cluster.clock.random("founding").random() < 0.85:  # else faults meet the founding, and few shards move
+            cluster.run(4 * _PERIOD_MS)
+        for client in cluster.clients.values():
+            client.begin()
+        self.nemesis.begin()
+        self.faults.begin()
+        cluster.run(self.plan.duration_ms)
+        self.nemesis.dismiss()
+        self.faults.dismiss()
+        self._heal()
+        for ask in self.workload.read_all():
+            cluster.ask(ask)
+        cluster.check()
+
+    def _heal(self) -> None:
+        """End the faults, give the cluster enough nodes, and let it come to rest."""
+        cluster = self.cluster
+        within_ms = (80 + 2 * len(cluster.ranges)) * _PERIOD_MS
+        cluster.network.is_orderly = True
+        cluster.revive()
+        for client in cluster.clients.values():
+            client.is_patient = True
+        cluster.run(2 * _PERIOD_MS)
+        for client in cluster.clients.values():
+            client.stopped = True
+        operators = cluster.operators.values()
+        try:
+            cluster.wait_until(lambda: all(each.is_idle for each in operators), "answer", within_ms=within_ms)
+        except Unavailable:
+            detail = f"a wiped node isn't back; {describe_hosts(cluster.hosts, within_ms)}"
+            raise InvariantBroken("liveness", detail) from None
+        self.faults.add_missing_nodes()
+        cluster.recover(within_ms=within_ms)
+
+
+def _draw_plan(random: Random) -> Plan:
+    """Return the plan of a run. Its faults leave enough calm between them that moves get done."""
+    plan = draw_plan(random)
+    timing = {"election_timeout": (0.75 * _PERIOD_MS, _PERIOD_MS), "heartbeat_interval": _PERIOD_MS / 4}
+    return replace(
+        plan,
+        nodes=random.choice((3, 4, 4, 4, 5, 5, 6)),
+        clients=3,
+        sessions_max=random.choice((2, 10_000, 10_000)),
+        pause_ms=random.choice((30.0, 60.0)),
+        duration_ms=random.uniform(14.0, 28.0) * _PERIOD_MS,
+        gap_ms=random.choice((1.0, 2.5, 5.0)) * _PERIOD_MS,
+        kinds=tuple(random.sample(_KINDS, random.randint(2, 10))),
+        skew=random.choice((0.0, 0.7)),
+        priorities={"a": 0, "b": 2} if random.random() < 0.1 else {},
+        raft={**plan.raft, **timing, "snapshot_threshold": random.choice((6, 12, 30))},
+    )
+
+
+def _draw_clock_plan(random: Random) -> ClockPlan:
+    """Return how time goes in a run, and where its reads go."""
+    if random.random() < 0.5:
+        return ClockPlan()
+    return ClockPlan(
+        lease=random.random() < 0.6,
+        clock_error=random.choice((0.01, CLOCK_ERROR)),
+        reads_elsewhere=random.choice((0.0, 0.5)),
+        kinds=tuple(random.sample(list(clocks.STRIKES), 2)),
+    )
