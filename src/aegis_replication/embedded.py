@@ -126,6 +126,8 @@ class EmbeddedNode:
         self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         # Called on the node's event loop when the node ends by itself.
         self.on_failed: Callable[[NodeFailed], None] | None = None
+        # Whether `raft.peers` is to name all members. Not in a LocalCluster that has grown: it names the founders.
+        self.checks_peers = True
         self._check_advertised()
         self._exposed = _exposed_setting(raft, {"http": http, **msgspec.structs.asdict(self._addresses)})
         if self._exposed and not insecure:
@@ -193,7 +195,7 @@ class EmbeddedNode:
         _started.add(self)
         node.on_failed(self._on_failed)
         others = node.replica().raft.configuration.members - {self.id}
-        if others and not (self.raft.peers or self.raft.addresses or self._transport):
+        if self.checks_peers and others and not (self.raft.peers or self.raft.addresses or self._transport):
             await self.stop()
             raise ConfigError(
                 f"peers: the directory of {self.id} knows {', '.join(sorted(others))} as members too, and nothing says "
@@ -260,6 +262,7 @@ class EmbeddedNode:
                 cluster=self.cluster,
                 introduction=introduction,
                 listening_seconds=called_within(self._peer_listen) if self._peer_listen else 0.0,
+                checks_peers=self.checks_peers,
                 shards=self._shards,
             ),
             storage=storage,
@@ -274,7 +277,7 @@ class EmbeddedNode:
         raft = self.raft
         if not raft.addresses:
             network = self._network or default_network(self.cluster)
-            if not raft.peers and (others := network.who_knows(self.id)):
+            if self.checks_peers and not raft.peers and (others := network.who_knows(self.id)):
                 raise ConfigError(
                     f"peers: none are given, but {', '.join(others)} in this program count node {self.id} among "
                     "theirs: name all of them, as at the first start"

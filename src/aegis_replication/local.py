@@ -305,7 +305,7 @@ class LocalCluster:
 
     The nodes are called n1, n2 and so on, and are connected in memory. When the block begins, they have a leader.
 
-    * `size`: 1 to 9 nodes.
+    * `size`: 1 to 9 nodes that found the cluster; `add_node` starts more.
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
@@ -471,6 +471,7 @@ class LocalCluster:
     async def start(self, node: NodeId) -> Node:
         """Start a node that was stopped or killed, with the data that it had, and return it."""
         member = self._member(node)
+        member.checks_peers = len(self._members) == len(self._founders)
         started = await member.start()
         configuration = started.replica().raft.configuration
         founders = configuration.founders or configuration.voters

@@ -37,6 +37,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: str = "quorum"  # for clients that name none
     founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster
+    checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     shards: ShardSettings = ShardSettings()
     shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
 

@@ -153,7 +153,7 @@ class Node:
             snapshot_work=self._snapshot_work,
         )
         self._turn = Turn(self.engine, self._host)
-        if difference := differing_peers(self.options.config, [self.engine.home]):
+        if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self._phase = Phase.RUNNING

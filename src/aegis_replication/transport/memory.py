@@ -13,7 +13,7 @@ from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.reporting import LOG
-from aegis_replication.wire import LENGTH, Hello, with_introduction
+from aegis_replication.wire import LENGTH, Hello, read_introduction, with_introduction
 
 _HEAD_BYTES: Final = LENGTH.size + 1  # a packet's length and kind
 _URGENT_MAX: Final = 10_000  # packets that may wait for one node whatever the bytes of their sender
@@ -79,6 +79,12 @@ class MemoryNetwork:
                 and (source.own.node, node) not in self._cuts
                 and not member.loop.is_closed()
             }
+
+    def callers_of(self, target: "MemoryPeerTransport") -> list[Hello]:
+        """Return the handshakes of the nodes that try to reach `target`, which doesn't count them among its peers."""
+        with self._lock:
+            strangers = [member for node, member in self._members.items() if node not in target.peers]
+        return [member.own for member in strangers if target in self.in_reach_of(member).values()]
 
     def who_knows(self, node: NodeId) -> list[NodeId]:
         """Return the running nodes that count `node` among their peers."""
@@ -226,6 +232,10 @@ class MemoryPeerTransport:
         handler = self._handler
         if handler is None:
             return
+        known = read_introduction(self.own).configuration
+        for hello in self._network.callers_of(self):  # a node that joins, or was away, learns of members this way
+            if read_introduction(hello).configuration > known and not handler.judge_peer(hello):
+                handler.on_peer_called(hello)
         before, up = self._up, {}
         for node, peer in self._network.in_reach_of(self).items():
             if self.own.node not in peer.peers:
