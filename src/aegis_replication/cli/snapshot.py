@@ -12,14 +12,14 @@ from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_record, print_rows, say, shown, text_or_base64
 from aegis_replication.consensus.configuration import decode_configuration
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.ids import DATA_GROUP
+from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, KeyValue, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
 from aegis_replication.storage.backup_file import BackupReader, is_backup
 from aegis_replication.storage.files import RealFiles
-from aegis_replication.storage.inspection import Inspection
+from aegis_replication.storage.inspection import Inspection, SnapshotView
 from aegis_replication.storage.snapshot_format import MAGIC
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 
@@ -75,16 +75,14 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     """
     if path.is_dir():
         with Inspection(path) as inspection:
-            found = next((each for each in inspection.snapshots() if each.group == DATA_GROUP), None)
-            if found is None:
-                raise InvalidArgument(
-                    f"{path} has no snapshot yet: all is still in the log (aegis wal dump {as_word(path)})"
-                )
+            found = _only_snapshot(inspection, path)
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")
             _print(inspection.pieces(found), format.output)
     else:
         reader = _open(path)
         try:
+            if reader.group == CATALOG_GROUP:
+                raise InvalidArgument(f"{path} is the catalog and holds no keys: name the snapshot of a shard")
             _print(reader.pieces(), format.output)
         finally:
             reader.close()
@@ -101,11 +99,7 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
     """
     if path.is_dir():
         with Inspection(path) as inspection:
-            found = next((each for each in inspection.snapshots() if each.group == DATA_GROUP), None)
-            if found is None:
-                raise InvalidArgument(
-                    f"{path} has no snapshot yet: all is still in the log (aegis wal dump {as_word(path)})"
-                )
+            found = _only_snapshot(inspection, path)
             whose = {"cluster": inspection.identity.cluster, "node": inspection.identity.node}
             facts = _facts(found.path, found.group, found.meta, inspection.pieces(found), found.piece_count)
             print_record({"type": "snapshot", **whose, "size_bytes": found.size_bytes, **facts}, format.output)
@@ -121,6 +115,19 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
             print_record({"type": "snapshot", "size_bytes": reader.size, **facts}, format.output)
         finally:
             reader.close()
+
+
+def _only_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
+    """Return the snapshot of the directory at `path`. Raises InvalidArgument if it has none, or is sharded."""
+    if inspection.identity.is_sharded:
+        raise InvalidArgument(
+            f"{path} holds shards, each with a snapshot of its own: name one of the files that `aegis snapshot list "
+            f"{as_word(path)}` shows, or get all keys with `aegis export`"
+        )
+    found = next((each for each in inspection.snapshots() if each.group == DATA_GROUP), None)
+    if found is None:
+        raise InvalidArgument(f"{path} has no snapshot yet: all is still in the log (aegis wal dump {as_word(path)})")
+    return found
 
 
 def _open(path: Path) -> SnapshotReader:

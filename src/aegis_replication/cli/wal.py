@@ -110,6 +110,8 @@ def set_aside(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT)
     found = move_aside(directory, stamp, is_to_change=False)
     say(f"aegis: {directory}: log, snapshots and identity of node {found.node} of cluster {found.cluster} move to")
     say(f"  {found.kept_in}. The node forgets its votes and its data: it must be removed and added anew.")
+    if found.is_sharded:
+        say("  Each of its shards needs a majority on the other nodes, or is lost: look at `aegis shard map` first.")
     node = "NODE" if found.node == "?" else found.node  # its identity is what is damaged
     confirm(found.node, yes=yes)
     done = move_aside(directory, stamp, is_to_change=True)

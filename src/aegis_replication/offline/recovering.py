@@ -71,9 +71,15 @@ def read_survivor(
     """Return what a stopped node's directory holds of a group. Changes nothing.
 
     Raises DirectoryInUse while a node runs on it, StorageError for a damaged directory or none, and ChangeRefused if
-    the node was never a member.
+    the node was never a member or its cluster is sharded.
     """
     with Inspection(directory, files=files) as inspection:
+        if inspection.identity.is_sharded:
+            raise ChangeRefused(
+                f"{os.fspath(directory)} is of a sharded cluster, which can't be recovered from one survivor: each "
+                "shard has a majority of its own. Start the missing nodes, or begin a new cluster and fill it with "
+                "`aegis import`; docs/recovery.md says how to read what the survivors hold"
+            )
         found = inspection.groups().get(group)
         whose = inspection.identity
     configuration = configuration_of(found) if found is not None else Configuration()

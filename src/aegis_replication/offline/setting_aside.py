@@ -10,6 +10,7 @@ import msgspec
 
 from aegis_replication.errors import StorageError
 from aegis_replication.ids import NodeId
+from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import (
     IDENTITY_NAME,
     LOG_NAME,
@@ -31,6 +32,7 @@ class SetAside(msgspec.Struct, frozen=True):
     node: NodeId
     kept_in: str  # where the files go
     moved: tuple[str, ...]  # the files that this call moves
+    is_sharded: bool = False  # False also if the identity is damaged
 
 
 def set_aside(
@@ -48,7 +50,7 @@ def set_aside(
             raise StorageError(f"{root} holds no identity: it isn't the data directory of a node, or was set aside")
         lock = take_lock(files, root)
         try:
-            whose = _name_of(files, root)
+            whose = _owner_of(files, root)
             parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME) if name in names]
             aside = f"{root}/{_begun(files, root, names) or ASIDE_NAME + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
@@ -62,7 +64,7 @@ def set_aside(
                     _move(files, f"{root}/{name}", f"{aside}/{name}")
         finally:
             files.close(lock)
-    return SetAside(root, *whose, aside, tuple(left))
+    return SetAside(root, whose.cluster, whose.node, aside, tuple(left), whose.is_sharded)
 
 
 def _move(files: Files, source: str, target: str) -> None:
@@ -72,13 +74,13 @@ def _move(files: Files, source: str, target: str) -> None:
     files.sync_directory(source.rpartition("/")[0])
 
 
-def _name_of(files: Files, root: str) -> tuple[str, NodeId]:
-    """Return the names of the cluster and the node; "?" for both if the identity file is damaged."""
+def _owner_of(files: Files, root: str) -> Identity:
+    """Return whose directory this is; with "?" for both names if the identity file is damaged."""
     try:
         found = read_identity(files, root)
     except StorageError:
         found = None
-    return (found.cluster, found.node) if found is not None else ("?", "?")
+    return found or Identity("?", "?", 0)
 
 
 def _begun(files: Files, root: str, names: list[str]) -> str | None:
