@@ -3,6 +3,9 @@
 # `severity: page` is for what stops writes or soon will; `severity: ticket` can wait until morning. The rules tell
 # clusters apart by the label `job`, so scrape each cluster as a job of its own. What a rule should say of a node that
 # doesn't answer at all, `up == 0`, is your scrape's business: it knows how nodes come and go where you run them.
+#
+# Group 1 is the only group of a cluster without shards, and group 0 the catalog of one with shards. Every node is in
+# that group, so a rule about a whole node looks there, and fires once instead of once for each shard.
 groups:
   - name: aegis
     rules:
@@ -17,10 +20,12 @@ groups:
             Writes and linearizable reads wait. Fewer than a majority of the voters can reach one another, or all of their
             disks are full. An election takes less than a second, so this one isn't coming by itself: `aegis status` names
             the nodes that don't answer; start those. If a majority is gone for good, see "A lost majority" in
-            docs/recovery.md.
+            docs/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
 
       - alert: AegisNodeWithoutLeader
-        expr: aegis_raft_has_leader == 0
+        expr: >-
+          aegis_raft_has_leader{group="0"} == 0
+          or (aegis_raft_has_leader == 0 unless on (job, instance) aegis_raft_has_leader{group="0"} == 0)
         for: 1m
         labels:
           severity: ticket
@@ -77,7 +82,7 @@ groups:
             may stop writes.
 
       - alert: AegisPeerSilent
-        expr: aegis_raft_peer_last_contact_seconds > 10
+        expr: aegis_raft_peer_last_contact_seconds{group=~"0|1"} > 10
         for: 1m
         labels:
           severity: ticket
@@ -86,6 +91,39 @@ groups:
           description: >-
             A member is down or cut off. One voter of three may be missing; with one more no write is acknowledged. Start
             it, or replace it: `aegis node replace`.
+
+      - alert: AegisShardsUnderReplicated
+        expr: count by (job) (max by (job, group) (aegis_shard_missing_copies) > 0)
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} shards have too few copies"
+          description: >-
+            A silent node is replaced after five minutes by default, if another node can take its replicas. That hasn't
+            happened, or isn't done: `aegis status` names the shards and what they wait for. Start the node, or add one.
+
+      - alert: AegisShardWithoutCopy
+        expr: max by (job, group) (aegis_shard_copies) == 0
+        for: 15s
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.job }}: no node that holds shard {{ $labels.group }} answers"
+          description: >-
+            Its keys can be neither read nor written, and there is nothing to repair it from. `aegis shard map` names
+            its nodes: start them.
+
+      - alert: AegisShardMoveStuck
+        expr: max by (job, group) (aegis_shard_moving) == 1
+        for: 30m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: shard {{ $labels.group }} has been moving for 30 minutes"
+          description: >-
+            `aegis status` shows how much is copied. If that doesn't rise, the target is down or its disk is full, or
+            the shard has no leader. If it rises slowly, raise snapshot_bytes_per_second.
 
       - alert: AegisDiskFull
         expr: aegis_disk_full == 1
@@ -132,7 +170,7 @@ groups:
             elections follow. Give it a core of its own, or raise the timeouts on all nodes.
 
       - alert: AegisWritesRefused
-        expr: sum by (job, group) (rate(aegis_raft_proposals_refused_total[5m])) > 1
+        expr: sum by (job) (rate(aegis_raft_proposals_refused_total[5m])) > 1
         for: 5m
         labels:
           severity: ticket

@@ -34,7 +34,7 @@ tests:
                 Writes and linearizable reads wait. Fewer than a majority of the voters can reach one another, or all of their
                 disks are full. An election takes less than a second, so this one isn't coming by itself: `aegis status` names
                 the nodes that don't answer; start those. If a majority is gone for good, see "A lost majority" in
-                docs/recovery.md.
+                docs/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
     promql_expr_test:
       - expr: ALERTS{alertname="AegisNodeWithoutLeader", alertstate="firing"}
         eval_time: 3m
@@ -96,3 +96,38 @@ tests:
           - {labels: '{alertname="AegisFlushSlow"}', value: 1}
           - {labels: '{alertname="AegisLoopLag"}', value: 1}
           - {labels: '{alertname="AegisWritesRefused"}', value: 1}
+
+  # Shards: n3 is cut off, which is told once and not for each of its groups.
+  - interval: 1m
+    input_series:
+      - series: 'aegis_raft_has_leader{job="orders", instance="n1", group="0"}'
+        values: "1x40"
+      - series: 'aegis_raft_has_leader{job="orders", instance="n1", group="2"}'
+        values: "1x40"
+      - series: 'aegis_raft_has_leader{job="orders", instance="n3", group="0"}'
+        values: "0x40"
+      - series: 'aegis_raft_has_leader{job="orders", instance="n3", group="2"}'
+        values: "0x40"
+      - series: 'aegis_raft_peer_last_contact_seconds{job="orders", instance="n1", group="0", peer="n3"}'
+        values: "60x40"
+      - series: 'aegis_raft_peer_last_contact_seconds{job="orders", instance="n1", group="2", peer="n3"}'
+        values: "60x40"
+      - series: 'aegis_shard_missing_copies{job="orders", instance="n1", group="2"}'
+        values: "1x40"
+      - series: 'aegis_shard_missing_copies{job="orders", instance="n1", group="3"}'
+        values: "3x40"
+      - series: 'aegis_shard_copies{job="orders", instance="n1", group="2"}'
+        values: "2x40"
+      - series: 'aegis_shard_copies{job="orders", instance="n1", group="3"}'
+        values: "0x40"
+      - series: 'aegis_shard_moving{job="orders", instance="n1", group="2"}'
+        values: "1x40"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="AegisNodeWithoutLeader"}', value: 1}
+          - {labels: '{alertname="AegisPeerSilent"}', value: 1}
+          - {labels: '{alertname="AegisShardsUnderReplicated"}', value: 1}
+          - {labels: '{alertname="AegisShardWithoutCopy"}', value: 1}
+          - {labels: '{alertname="AegisShardMoveStuck"}', value: 1}

@@ -4,6 +4,7 @@ import contextlib
 import os
 import platform
 import secrets
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -20,6 +21,7 @@ from aegis_replication.node import Node, NodeOptions
 from aegis_replication.node.beginning import founding_settings
 from aegis_replication.node.cluster_kind import ask_if_sharded
 from aegis_replication.node.figures import node_figures
+from aegis_replication.observability.metrics import Figure
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
@@ -104,7 +106,8 @@ async def make_node(config: NodeConfig) -> Node:
 async def _begins_sharded(config: NodeConfig, shards: ShardSettings) -> bool:
     """Return whether a new directory is for a sharded cluster. Raises ConfigError if a founder's settings are bad."""
     if config.cluster.join:
-        return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join)
+        async with _answering_probes(config, "waits for the cluster that it is to join"):
+            return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join)
     shards.check_founding(len(config.peers) + 1)
     return bool(shards.given)
 
@@ -143,18 +146,11 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
 
     Raises ConfigError, which names the `setting`, when a package that it needs isn't installed.
     """
-    try:
+    with _importing_http(setting, listen):
         from aegis_replication.admin_http.figures import client_figures, http_figures, peer_figures
         from aegis_replication.admin_http.metrics import Source, metrics_page
         from aegis_replication.admin_http.pages import pages
         from aegis_replication.admin_http.port import HttpPort
-    except ModuleNotFoundError as error:
-        if error.name is not None and error.name.partition(".")[0] not in ("h11", "prometheus_client"):
-            raise
-        raise ConfigError(
-            f"{setting} = {listen!r}: {error.name} is not installed: "
-            "python -m pip install 'aegis-replication[http]', or leave http out"
-        ) from None
     made = HttpPort(node.id, listen=listen, setting=setting)
     sources: list[Source] = [partial(node_figures, node), partial(http_figures, made)]
     if isinstance(node.peers, TcpPeerTransport):
@@ -162,6 +158,39 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
     sources.extend([partial(client_figures, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
     made.pages = pages(node, metrics_page(sources))
     return made
+
+
+@contextlib.asynccontextmanager
+async def _answering_probes(config: NodeConfig, why: str) -> AsyncIterator[None]:
+    """Tell probes during the block that the process is alive, and `why` it has no node yet."""
+    if not config.node.http:
+        yield
+        return
+    with _importing_http("node.http", config.node.http):
+        from aegis_replication.admin_http.metrics import metrics_page
+        from aegis_replication.admin_http.pages import waiting_pages
+        from aegis_replication.admin_http.port import HttpPort
+    port = HttpPort(config.node_id, listen=config.node.http, setting="node.http")
+    port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [Figure("aegis_node_ready", 0)]]))
+    await port.start()
+    try:
+        yield
+    finally:
+        await port.stop()
+
+
+@contextlib.contextmanager
+def _importing_http(setting: str, listen: str) -> Iterator[None]:
+    """Raise ConfigError if an import in the block needs a package of the extra "http" that isn't installed."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if error.name is not None and error.name.partition(".")[0] not in ("h11", "prometheus_client"):
+            raise
+        raise ConfigError(
+            f"{setting} = {listen!r}: {error.name} is not installed: "
+            "python -m pip install 'aegis-replication[http]', or leave http out"
+        ) from None
 
 
 def open_storage(

@@ -5,6 +5,7 @@ from typing import Any, Protocol
 
 from aegis_replication.admin_http.answer import TEXT, Answer, Page, Request, as_json, error
 from aegis_replication.ids import NodeId
+from aegis_replication.management import ShardOverview
 from aegis_replication.observability.rows import own_summary
 from aegis_replication.observability.versions import versions
 
@@ -27,15 +28,29 @@ class Observed(Protocol):
     def status(self) -> dict[str, Any]:
         """Return what operators see of the node. To be called only after its start."""
 
+    def shard_overview(self) -> ShardOverview | None:
+        """Return the cluster's shards and moves; None unless the node leads a catalog."""
+
 
 def pages(node: Observed, metrics: Page) -> dict[str, Page]:
     """Return the node's pages by path."""
     return {
         "/metrics": metrics,
-        "/livez": lambda request: _verdict(request, node, "alive", node.liveness()),
-        "/readyz": lambda request: _verdict(request, node, "ready", node.readiness()),
+        "/livez": lambda request: _verdict(request, node.id, "alive", node.liveness()),
+        "/readyz": lambda request: _verdict(request, node.id, "ready", node.readiness()),
         "/version": lambda request: as_json(versions()),
         "/v1/status": lambda request: _status(node),
+    }
+
+
+def waiting_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
+    """Return the pages of a process whose node can't be made yet, for the reason `why`: alive, and not ready."""
+    return {
+        "/metrics": metrics,
+        "/livez": lambda request: _verdict(request, node, "alive", {}),
+        "/readyz": lambda request: _verdict(request, node, "ready", {"running": why}),
+        "/version": lambda request: as_json(versions()),
+        "/v1/status": lambda request: error(503, f"{node} {why}: see its log"),
     }
 
 
@@ -43,16 +58,16 @@ def _status(node: Observed) -> Answer:
     """Return what operators see of the node, or 503 before its start."""
     if not node.has_started:
         return error(503, f"{node.id} has not started yet: ask again in a moment")
-    return as_json(own_summary(node.status()))
+    return as_json(own_summary(node.status(), node.shard_overview()))
 
 
-def _verdict(request: Request, node: Observed, what: str, checks: Mapping[str, str]) -> Answer:
+def _verdict(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> Answer:
     """Return 200 if all checks are well, else 503 with the reasons."""
     reasons = {name: why for name, why in checks.items() if why}
     status = 503 if reasons else 200
     if "verbose" in [each.partition("=")[0] for each in request.query.split("&")]:
         return Answer(status, _in_lines(request.path, checks).encode(), TEXT)
-    return as_json({"node": node.id, what: not reasons, "reasons": reasons}, status)
+    return as_json({"node": node, what: not reasons, "reasons": reasons}, status)
 
 
 def _in_lines(path: str, checks: Mapping[str, str]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from aegis_replication import __version__
 from aegis_replication.consensus.leader import Leader
 from aegis_replication.engine.replica import Replica
+from aegis_replication.management import ShardOverview
 from aegis_replication.node.node import Node
 from aegis_replication.observability.metrics import Figure
 
@@ -25,7 +26,7 @@ def node_figures(node: Node) -> Iterator[Figure]:
         return
     yield from _disk_figures(node)
     connected = node.peers.connected()
-    for peer in sorted({peer for replica in node.engine.replicas.values() for peer in replica.raft.peers}):
+    for peer in sorted(node.engine.peers):
         yield Figure("aegis_peer_connected", peer in connected, (peer,))
     for group, replica in node.engine.replicas.items():
         labels = (str(group),)
@@ -33,6 +34,22 @@ def node_figures(node: Node) -> Iterator[Figure]:
         yield Figure("aegis_raft_elections_total", news.elections[group], labels)
         yield from _replica_figures(replica, labels)
         yield from _follower_figures(replica)
+    if overview := node.shard_overview():
+        yield from _shard_figures(overview)
+
+
+def _shard_figures(overview: ShardOverview) -> Iterator[Figure]:
+    """Yield what the catalog's leader knows of all shards and their moves."""
+    moving, factor = {move.shard for move in overview.moving}, overview.sharding.replication_factor
+    for shard in overview.shards:
+        labels = (str(shard.id),)
+        yield Figure("aegis_shard_copies", len(shard.copies), labels)
+        yield Figure("aegis_shard_missing_copies", max(factor - len(shard.copies), 0), labels)
+        yield Figure("aegis_shard_keys", shard.keys, labels)
+        yield Figure("aegis_shard_size_bytes", shard.size_bytes, labels)
+        yield Figure("aegis_shard_moving", shard.id in moving, labels)
+    yield Figure("aegis_shard_moves_planned", len(overview.planned))
+    yield Figure("aegis_shard_moves_remaining_seconds", overview.remaining_s)
 
 
 def _disk_figures(node: Node) -> Iterator[Figure]:

@@ -3,14 +3,21 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
+from aegis_replication.management import ShardOverview
+
 
 def summary(leader: str | None, troubles: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the status of a cluster: who leads, what is wrong, and a row for each node."""
     return {"leader": leader, "healthy": not troubles, "troubles": troubles, "nodes": rows}
 
 
-def own_summary(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the status of the cluster as one node knows it, with a row for that node alone."""
+def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None) -> dict[str, Any]:
+    """Return the status of the cluster as one node knows it, with a row for that node alone.
+
+    A node of a sharded cluster adds "shards": the `overview`, which only the catalog's leader has.
+    """
     leader = home_of(status).get("leader")
     troubles = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
     if full := status.get("disk", {}).get("full"):
@@ -19,7 +26,24 @@ def own_summary(status: Mapping[str, Any]) -> dict[str, Any]:
     if not leader:
         refusals = status.get("refused_by", {}).items()
         troubles += [f"{status['node']} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
-    return summary(leader, troubles, [node_row({"address": "", **status})])
+    rows = [node_row({"address": "", **status})]
+    if "0" not in status["groups"]:
+        return summary(leader, troubles, rows)
+    troubles += _shard_troubles(status, overview)
+    return {**summary(leader, troubles, rows), "shards": msgspec.to_builtins(overview)}
+
+
+def _shard_troubles(status: Mapping[str, Any], overview: ShardOverview | None) -> list[str]:
+    """Return what is wrong with all shards; without an `overview`, with those in which the node votes."""
+    if overview is None:
+        own = {int(group): each for group, each in status["groups"].items() if each["membership"] == "voter"}
+        found = {"no leader": sorted(group for group, each in own.items() if group and not each["leader"])}
+    else:
+        found = {
+            "no leader": [shard.id for shard in overview.shards if shard.leader is None],
+            f"fewer than {overview.sharding.replication_factor} copies": list(overview.under_replicated),
+        }
+    return [f"shards with {what}: {', '.join(map(str, shards))}" for what, shards in found.items() if shards]
 
 
 def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
