@@ -8,6 +8,7 @@ import pytest
 from aegis_replication.config import NodeConfig, Peer, load_config
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError
+from aegis_replication.shard.catalog import Sharding
 
 README = """
 [replication]
@@ -91,11 +92,15 @@ Peers = [{ ID = 2, Address = "127.0.0.1:7002" }]
     assert (config.node_id, config.cluster.name, config.peers) == ("N1", "Blue", {"2": "127.0.0.1:7002"})
 
 
-def test_what_has_no_effect_yet_is_said_in_one_line(tmp_path: Path) -> None:
-    notes = load(tmp_path, README).notes()
+def test_only_a_key_of_sharding_asks_for_shards(tmp_path: Path) -> None:
+    whole = load(tmp_path, README)
+    one_key = load_config(environment={"AEGIS_SHARDING__REPLACE_AFTER": "2000"})
+    factor = load(tmp_path, "[replication]\nreplication_factor = 3\n[sharding]\n")
 
-    assert len(notes) == 1
-    assert notes[0].startswith("no effect yet: replication.replication_factor, sharding.auto_rebalance, ")
+    assert (whole.shard_settings().sharding, whole.notes()) == (Sharding(), [])
+    assert one_key.shard_settings().sharding == Sharding(replace_after_ms=2000)
+    assert factor.shard_settings().sharding is None
+    assert factor.notes()[0].startswith("no effect: replication.replication_factor")
     assert load_config(environment={}).notes() == []
 
 

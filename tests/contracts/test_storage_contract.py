@@ -502,3 +502,52 @@ def test_status_counts_what_is_needed(reopen: Open) -> None:
     assert before.live_bytes >= sum(len(made.frame) for made in entries(1, 101))
     assert after.live_bytes - size < before.live_bytes / 10
     assert after.allocated_bytes >= after.live_bytes
+
+
+# --- a group that leaves --------------------------------------------------------------------------------------------
+
+
+def test_gone_leaves_no_record(reopen: Open) -> None:
+    storage = reopen()
+    storage.recover()
+    storage.write([LogWrite(22, 1, HardState(1, "n2"), entries(1, 4, group=22))], durable=True)
+    save(storage, 22, meta(2))
+    living_bytes = storage.stats().live_bytes
+    large = tuple(entry(index, group=2, payload=bytes(50_000)) for index in range(1, 21))
+    storage.write([LogWrite(2, 1, HardState(1, "n3"), large)], durable=True)
+    save(storage, 2, meta(5))
+    storage.write([LogWrite(2, 2, snapshot=meta(5))], durable=True)
+
+    storage.write([LogWrite(2, 0, is_gone=True)], durable=True)
+    storage.snapshots.drop(2)
+    while storage.maintain():
+        pass
+
+    assert storage.stats().live_bytes == living_bytes
+    assert storage.stats().segments <= 4
+    assert storage.snapshots.newest(2) is None
+    assert reopen().recover() == {22: RecoveredGroup(HardState(1, "n2"), EntryId(1, 2), [entry(3, group=22)], meta(2))}
+
+
+def test_a_group_that_was_gone_begins_anew(reopen: Open) -> None:
+    storage = reopen()
+    storage.recover()
+    save(storage, 2, meta(5))
+    storage.write([LogWrite(2, 1, HardState(7, "n3"), entries(6, 9, group=2), snapshot=meta(5))], durable=True)
+    storage.write([LogWrite(2, 0, is_gone=True)], durable=True)
+    storage.snapshots.drop(2)
+
+    storage.write([LogWrite(2, 1, HardState(1), entries(1, 3, group=2))], durable=True)
+    save(storage, 2, meta(1))
+
+    assert restarted(reopen, 2) == RecoveredGroup(HardState(1), EntryId(1, 1), [entry(2, group=2)], meta(1))
+
+
+def test_a_gone_group_is_found_while_its_snapshots_are_not_dropped(reopen: Open) -> None:
+    storage = reopen()
+    storage.recover()
+    save(storage, 2, meta(5))
+
+    storage.write([LogWrite(2, 0, is_gone=True)], durable=True)
+
+    assert list(reopen().recover()) == [2]

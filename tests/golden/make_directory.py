@@ -2,6 +2,7 @@
 
 python tests/golden/make_directory.py tests/golden/directory-1
 python tests/golden/make_directory.py tests/golden/directory-2
+python tests/golden/make_directory.py tests/golden/directory-3
 python tests/golden/make_directory.py tests/golden/frames-2 2
 """
 
@@ -21,12 +22,13 @@ from aegis_replication.log import (
     SnapshotMeta,
     make_entry,
 )
-from aegis_replication.storage.base import Identity
+from aegis_replication.storage.base import FORMAT_SHARDED, Identity
 from aegis_replication.storage.directory import DirectoryStorage, write_identity
 from aegis_replication.storage.files import RealFiles
 
 IDENTITY = Identity("golden", "n1", 0x0123_4567_89AB_CDEF)
 RENEWED = IDENTITY.renewed(0xFEDC_BA98_7654_3210)
+SHARDED = Identity("golden", "n1", IDENTITY.incarnation, FORMAT_SHARDED)
 SEGMENT_BYTES = 64 * 1024
 
 
@@ -39,7 +41,8 @@ def main(path: Path, format: int = FORMAT_LOWEST) -> None:
     def entries(group: int, first: int, after: int, term: int) -> tuple[Entry, ...]:
         return frames(group, first, after, term, format)
 
-    storage = DirectoryStorage.open(path, IDENTITY, segment_bytes=SEGMENT_BYTES)
+    is_sharded = path.name == "directory-3"
+    storage = DirectoryStorage.open(path, SHARDED if is_sharded else IDENTITY, segment_bytes=SEGMENT_BYTES)
     storage.recover()
     storage.write([LogWrite(7, 1, HardState(4, "n3"), entries(7, 1, 3, 4))], durable=True)
     for first in range(1, 1600, 20):
@@ -50,6 +53,12 @@ def main(path: Path, format: int = FORMAT_LOWEST) -> None:
             pass
     meta = SnapshotMeta(9, 50, 50 << 16, b"another configuration", 33)
     save(storage, 9, meta, HardState(9), entries(9, 51, 251, 9))
+    if is_sharded:  # two groups leave, and one of them begins anew
+        storage.write(
+            [LogWrite(group, 1, HardState(5, "n2"), entries(group, 1, 5, 5)) for group in (3, 4)], durable=True
+        )
+        storage.write([LogWrite(group, 0, is_gone=True) for group in (3, 4)], durable=True)
+        storage.write([LogWrite(4, 1, entries=entries(4, 1, 3, 2))], durable=True)
     storage.mark()
     if path.name == "directory-2":
         storage = renew(storage, path)

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from make_directory import IDENTITY, RENEWED, show
+from make_directory import IDENTITY, RENEWED, SHARDED, show
 
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, EntryId, Kind, LogWrite, make_entry
 from aegis_replication.storage.base import FORMAT_VERSION
@@ -33,7 +33,7 @@ def test_a_golden_directory_opens_and_holds_what_it_held(golden: Path, tmp_path:
     data = tmp_path / "data"
     shutil.copytree(golden, data)
 
-    identity = RENEWED if golden.name == "directory-2" else IDENTITY
+    identity = {"directory-2": RENEWED, "directory-3": SHARDED}.get(golden.name, IDENTITY)
     storage = DirectoryStorage.open(data, identity)
     found = storage.recover()
 
@@ -60,7 +60,8 @@ def test_a_golden_directory_has_every_kind_of_record(golden: Path, tmp_path: Pat
         records = list(inspection.records())
         findings = inspection.verify()
 
-    assert {record.type for record in records} == {"frame", "hard_state", "base", "mark", "first", "end"}
+    later = {"gone"} if golden.name == "directory-3" else set()
+    assert {record.type for record in records} == {"frame", "hard_state", "base", "mark", "first", "end", *later}
     assert {record.kind for record in records} >= {"commands", "no_op", "configuration", "control"}
     assert any(record.carried for record in records)
     assert [finding.severity for finding in findings] == ["torn"]

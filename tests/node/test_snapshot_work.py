@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from aegis_replication.engine.effects import SaveSnapshot, StoreChunk
-from aegis_replication.engine.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved
+from aegis_replication.engine.effects import DropSnapshots, SaveSnapshot, StoreChunk
+from aegis_replication.engine.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved, SnapshotsDropped
 from aegis_replication.errors import DiskFailed
-from aegis_replication.ids import DATA_GROUP
+from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.node.news import News
 from aegis_replication.node.snapshot_work import SnapshotWork
@@ -148,3 +148,60 @@ async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
     monkeypatch.setattr(storage.snapshots._files, "pread" if number == errno.EIO else "open", refused)
     with pytest.raises(DiskFailed, match=r"can't be read back: .*refused.*start the node again"):
         list(answer.pieces)
+
+
+def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
+    """Return the work on the snapshots of a new storage, that storage, and the answers."""
+    storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
+    loop = asyncio.get_running_loop()
+    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=News("n1")), storage, answers
+
+
+async def test_snapshots_of_a_node_wait_for_one_another() -> None:
+    work, _, answers = started_work()
+    pulled = []
+
+    def pieces(group: int) -> Iterator[bytes]:
+        for _ in range(2):
+            pulled.append(group)
+            yield b"x"
+
+    for group in (2, 3, 4, CATALOG_GROUP):
+        work.begin(SaveSnapshot(group, META, pieces(group)))
+    async with asyncio.timeout(60):
+        saved = {type(await answers.get()) for _ in range(4)}
+    await work.stop()
+
+    assert saved == {SnapshotSaved}
+    assert pulled == [2, CATALOG_GROUP, 2, CATALOG_GROUP, 3, 3, 4, 4]
+
+
+async def test_dropping_ends_all_work_on_a_group_and_on_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    work, storage, answers = started_work()
+    files, is_naming, may_name = storage.snapshots._files, threading.Event(), threading.Event()
+    rename = files.rename
+
+    def slow_rename(source: str, target: str) -> None:
+        is_naming.set()
+        may_name.wait(60)
+        rename(source, target)
+
+    monkeypatch.setattr(files, "rename", slow_rename)
+    for group in (2, 3, 4):
+        work.begin(SaveSnapshot(group, META, iter([b"x"])))
+    await asyncio.to_thread(is_naming.wait, 60)
+    chunk = StoreChunk(3, "n2", META, 0, 1000, b"")
+
+    async with asyncio.timeout(60):
+        for request in (chunk, DropSnapshots(2), DropSnapshots(3)):
+            work.begin(request)
+        first = await answers.get()
+        may_name.set()
+        later = {(type(each), each.group) for each in (await answers.get(), await answers.get())}
+        work.begin(chunk)
+        anew = await answers.get()
+    await work.stop()
+
+    assert (first, later) == (SnapshotsDropped(3), {(SnapshotsDropped, 2), (SnapshotSaved, 4)})
+    assert type(anew) is ChunkStored
+    assert files.list(storage.snapshots.path) == ["4-3-40.snap"]

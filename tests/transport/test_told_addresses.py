@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -65,7 +66,8 @@ def test_where_nothing_says_how_clients_reach_one_of_several_nodes_it_is_asked_f
         load_config(flags={**on_loopback, "node.listen": "0.0.0.0:7480"}, environment={})
 
 
-async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path) -> None:
+async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aegis_replication.assembly.ask_if_sharded", AsyncMock(return_value=False))
     flags = {
         "cluster.node_id": "n1",
         "cluster.join": "127.0.0.1:1",
