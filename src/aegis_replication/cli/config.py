@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_bytes, print_json, print_rows, say
 from aegis_replication.config.loading import load_config
-from aegis_replication.config.settings import NodeConfig, Row
+from aegis_replication.config.settings import NodeConfig, Peer, Row
 from aegis_replication.errors import ConfigError
 from aegis_replication.storage.directory import has_identity
 
@@ -129,7 +129,7 @@ def _nested(rows: list[Row], *, origin: bool) -> dict[str, Any]:
 
 
 def _toml(value: Any) -> str:
-    if isinstance(value, tuple):
+    if isinstance(value, tuple) and all(isinstance(each, Peer) for each in value):
         lines = ", ".join(f'{{id = "{peer.id}", address = "{peer.address}"}}' for peer in value)
         return f"[{lines}]"
     return json.dumps(value, ensure_ascii=False)
