@@ -21,6 +21,7 @@ from aegis_replication.engine.events import (
 )
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.log import EntryId
 from aegis_replication.node.clock import now_seconds
 from aegis_replication.node.news import News
 from aegis_replication.storage.base import SnapshotWriter, Storage
@@ -55,6 +56,7 @@ class SnapshotWork:
         # here, a task stores its chunks.
         self._arrived: dict[GroupId, deque[StoreChunk]] = {}
         self._last_complaint = ""  # why chunks can't be stored, as last logged
+        self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
 
     def begin(self, request: SnapshotRequest) -> None:
@@ -109,7 +111,9 @@ class SnapshotWork:
                 writer.abort()
             raise
         except Exception as error:  # a full disk must not end the node: its log is still whole
-            log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
+            if self._last_unsaved != (request.group, request.meta.id):  # the catalog is tried again every second
+                self._last_unsaved = (request.group, request.meta.id)
+                log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
             self._news.snapshot_failures += 1
             if writer is not None:
                 writer.abort()
