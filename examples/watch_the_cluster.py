@@ -9,13 +9,16 @@ import contextlib
 import sys
 
 import aegis_replication as aegis
-from aegis_replication.cluster import Cluster, ClusterConfig, NodeStatus
+from aegis_replication.cluster import Cluster, ClusterConfig, NodeStatus, ShardChange
 
 
 async def watch(cluster: Cluster, *, until_down: str = "") -> None:
     for node in await cluster.nodes():
         print(f"{node.id}: {node.status}{', leads' if node.is_leader else ''}")
     async for change in cluster.changes():
+        if isinstance(change, ShardChange):  # only in a sharded cluster
+            print(f"shard {change.shard} {change.kind}: on {', '.join(change.copies)}")
+            continue
         after = change.after
         print(f"{change.node} {change.kind}: {'gone' if after is None else after.status}")
         if after is not None:

@@ -1,128 +1,38 @@
-"""See and change the nodes of a running cluster from a program: `Cluster`."""
+"""`Cluster`: the health of the members, their changes as they happen, and the calls that change them."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from enum import StrEnum
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from aegis_replication.admin import MemberList, MemberRow
-from aegis_replication.arguments import real_number, whole_number
 from aegis_replication.client.client import Client
+from aegis_replication.cluster.shard_changes import ShardChange, shard_changes
+from aegis_replication.cluster.shards import ClusterShards, OnOverview, state_of
+from aegis_replication.cluster.values import (
+    ClusterChange,
+    ClusterConfig,
+    ClusterState,
+    ClusterStats,
+    NodeHealth,
+    NodeInfo,
+    NodeStatus,
+)
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, UnknownMember
-from aegis_replication.ids import NodeId
+from aegis_replication.ids import CATALOG_GROUP, NodeId
+from aegis_replication.management import ShardOverview
 from aegis_replication.observability.rows import home_of, node_row
 
 
-class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits and intervals of a Cluster. They change nothing on its nodes."""
-
-    max_nodes: int = 100  # `add` refuses more
-    heartbeat_interval: float = 1.0  # seconds between two looks of `changes`
-    failure_timeout: float = 5.0  # seconds of silence after which a node counts as down
-    request_timeout: float = 1.0  # seconds in which a node has to say how it is
-
-    def __post_init__(self) -> None:
-        for name in ("heartbeat_interval", "failure_timeout", "request_timeout"):
-            seconds = real_number(getattr(self, name))
-            if seconds is None or not seconds > 0:
-                raise InvalidArgument(f"{name} = {getattr(self, name)!r}: give seconds, more than 0")
-        if (whole_number(self.max_nodes) or 0) < 1:
-            raise InvalidArgument(f"max_nodes = {self.max_nodes!r}: give a whole number, 1 or more")
-
-
-class NodeStatus(StrEnum):
-    """The condition of a node."""
-
-    STARTING = "starting"  # it catches up with the log
-    HEALTHY = "healthy"
-    SUSPECT = "suspect"  # it answers and lacks something, or has been silent for a moment
-    DOWN = "down"  # silent for longer than the failure timeout
-    LEAVING = "leaving"  # a member until the change that removes it is over
-
-
-class ClusterState(StrEnum):
-    """The condition of a cluster."""
-
-    HEALTHY = "healthy"
-    DEGRADED = "degraded"  # it takes writes, and a node lacks something
-    NO_QUORUM = "no_quorum"  # no node leads with a majority: no writes, and no current reads
-
-
-class NodeHealth(msgspec.Struct, frozen=True):
-    """What is wrong with a node, and how far it is behind."""
-
-    lacks: tuple[str, ...] = ()  # one sentence for each thing that is wrong, with what to do
-    lag_entries: int = 0  # of the log that it doesn't hold yet
-    silent_seconds: float | None = None  # since the leader heard it; None: not by this leader
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether nothing is wrong with the node."""
-        return not self.lacks
-
-
-class NodeInfo(msgspec.Struct, frozen=True):
-    """One member of the cluster."""
-
-    id: NodeId
-    role: str  # "voter", "learner", "joining" (a learner that will be a voter), "leaving"
-    is_leader: bool
-    status: NodeStatus
-    health: NodeHealth
-    address: str = ""  # where its peers connect
-    client_address: str = ""
-    version: str = ""  # of its program; "" when it doesn't answer
-
-
-class ClusterStats(msgspec.Struct, frozen=True):
-    """A cluster in figures."""
-
-    state: ClusterState
-    leader: NodeId | None
-    nodes: int
-    voters: int
-    healthy_nodes: int
-    quorum: int  # so many voters must have a write
-
-    @property
-    def has_quorum(self) -> bool:
-        """Whether a majority of voters has a leader, so that the cluster takes writes."""
-        return self.state is not ClusterState.NO_QUORUM
-
-
-class ClusterChange(msgspec.Struct, frozen=True):
-    """A node before and after a change. `before` is None for a new member, `after` for a removed one."""
-
-    before: NodeInfo | None
-    after: NodeInfo | None
-
-    @property
-    def node(self) -> NodeId:
-        """The name of the node that changed."""
-        known = self.after or self.before
-        assert known is not None, "a change of no node"
-        return known.id
-
-    @property
-    def kind(self) -> str:
-        """What changed: "added", "removed", "leader", "role" or "status"."""
-        if self.before is None or self.after is None:
-            return "added" if self.before is None else "removed"
-        if self.before.is_leader != self.after.is_leader:
-            return "leader"
-        return "role" if self.before.role != self.after.role else "status"
-
-
-class Cluster:
-    """The nodes of the cluster that `db` is connected to.
+class Cluster(ClusterShards):
+    """The nodes and shards of the cluster that `db` is connected to.
 
     `db` is what `connect()` or `open()` gave. Calls that change members raise what those of the client raise, and can
-    be repeated: what is so already stays as it is.
+    be repeated: what is so already stays as it is. In a sharded cluster, roles and the leader are the catalog's.
     """
 
-    __slots__ = ("client", "config")
+    __slots__ = ("config",)
 
     def __init__(self, db: Client, config: ClusterConfig | None = None) -> None:
         if not isinstance(db, Client):
@@ -137,6 +47,10 @@ class Cluster:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return every member, by name. Without a leader, return those that the answering nodes know of."""
+        return _with_states(*await asyncio.gather(self._nodes(), self._overview()))
+
+    async def _nodes(self) -> tuple[NodeInfo, ...]:
+        """Return the members without their states in the catalog."""
         reports, members = await asyncio.gather(self._reports(), self._members())
         if members is not None:
             return tuple(self._by_leader(row, reports.get(row.node)) for row in members.members)
@@ -153,40 +67,59 @@ class Cluster:
 
     async def stats(self) -> ClusterStats:
         """Return the cluster in figures."""
-        nodes = await self.nodes()
+        nodes, overview = await asyncio.gather(self._nodes(), self._overview())
+        under_replicated = 0 if overview is None else len(overview.under_replicated)
+        have_majorities = overview is None or all(
+            row.leader or 2 * len(row.copies) > len(row.voters) for row in overview.shards
+        )
         leader = next((node.id for node in nodes if node.is_leader), None)
         voters = sum(node.role == "voter" for node in nodes)
         healthy = sum(node.status is NodeStatus.HEALTHY for node in nodes)
-        state = ClusterState.HEALTHY if healthy == len(nodes) else ClusterState.DEGRADED
+        state = ClusterState.HEALTHY if healthy == len(nodes) and not under_replicated else ClusterState.DEGRADED
         return ClusterStats(
-            state=ClusterState.NO_QUORUM if leader is None else state,
+            state=ClusterState.NO_QUORUM if leader is None or not have_majorities else state,
             leader=leader,
             nodes=len(nodes),
             voters=voters,
             healthy_nodes=healthy,
             quorum=voters // 2 + 1,
+            under_replicated=under_replicated,
         )
 
     async def state(self) -> ClusterState:
         """Return the condition of the cluster."""
         return (await self.stats()).state
 
-    async def changes(self) -> AsyncIterator[ClusterChange]:
-        """Yield each change of the members from now on: one is added, removed, leads, or has another role or status.
+    async def changes(self) -> AsyncIterator[ClusterChange | ShardChange]:
+        """Yield each change from now on: a member is added, removed, leads, or has another role, status or state.
 
-        The nodes are asked once every `heartbeat_interval`; what came and went between two looks isn't seen.
+        A sharded cluster also yields a ShardChange when a shard moves, has too few copies, or has enough again. The
+        nodes are asked once every `heartbeat_interval`; what came and went between two looks isn't seen.
         """
-        known = {node.id: node for node in await self.nodes()}
+        nodes, overview = await asyncio.gather(self._nodes(), self._overview())
+        known = {node.id: node for node in _with_states(nodes, overview)}
         while True:
             await asyncio.sleep(self.config.heartbeat_interval)
-            found = {node.id: node for node in await self.nodes()}
+            nodes, newer = await asyncio.gather(self._nodes(), self._overview())
+            found = {node.id: node for node in _with_states(nodes, newer or overview)}
             if not found:
                 continue  # nobody answers: that says nothing of who the members are
             for name in sorted(known.keys() | found.keys()):
                 before, after = known.get(name), found.get(name)
                 if _essence(before) != _essence(after):
                     yield ClusterChange(before, after)
-            known = found
+            if overview is not None and newer is not None:
+                for change in shard_changes(overview, newer):
+                    yield change
+            known, overview = found, newer or overview
+
+    async def _overview(self) -> ShardOverview | None:
+        """Return the shards and nodes; None if there are no shards, or the catalog has no leader."""
+        seconds = self.config.request_timeout
+        try:
+            return None if await self.client.shard_map(timeout=seconds) is None else await self.shards(timeout=seconds)
+        except AegisError:
+            return None
 
     async def _reports(self) -> dict[NodeId, dict[str, Any]]:
         """Return what each answering node says of itself."""
@@ -263,15 +196,26 @@ class Cluster:
         """Let `target` lead, or without it the best of the other voters. Return who leads then."""
         return await self.client.transfer_leader(target, timeout=timeout)
 
-    async def drain(self, node: NodeId, *, timeout: float | None = None) -> NodeId:
-        """Let another node lead if `node` does, before you stop it. Return who leads then. Raises UnknownMember."""
+    async def drain(
+        self, node: NodeId, *, wait: bool = True, on_progress: OnOverview | None = None, timeout: float | None = None
+    ) -> NodeId:
+        """Let other nodes lead whatever `node` leads, before you stop it. Return who leads the cluster then.
+
+        In a sharded cluster the node keeps its replicas, and leads none of them until `resume`, also after a restart.
+        `wait` and `on_progress` are about its shards, as in `decommission`. Raises UnknownMember, or ChangeRefused if
+        no other node can lead.
+        """
         members = await self.client.members(timeout=timeout)
         _require(members, node)
+        if members.group == CATALOG_GROUP:
+            await self._drain_shards(node, wait, on_progress, timeout)
+            members = await self.client.members(timeout=timeout)
         return await self.transfer(timeout=timeout) if members.leader == node else members.leader
 
     async def _find(self, node: NodeId, members: MemberList) -> NodeInfo:
         """Return `node` as its leader described it in `members`, and as it describes itself now."""
-        return self._by_leader(_require(members, node), (await self._reports()).get(node))
+        reports, overview = await asyncio.gather(self._reports(), self._overview())
+        return _with_states((self._by_leader(_require(members, node), reports.get(node)),), overview)[0]
 
 
 def _require(members: MemberList, node: NodeId) -> MemberRow:
@@ -279,6 +223,13 @@ def _require(members: MemberList, node: NodeId) -> MemberRow:
     if row is None:
         raise UnknownMember(f"{node} is no member: there are {', '.join(each.node for each in members.members)}")
     return row
+
+
+def _with_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) -> tuple[NodeInfo, ...]:
+    """Return `nodes` with the states that `overview` gives them. A member that it doesn't have yet begins as "up"."""
+    if overview is None:
+        return nodes
+    return tuple(replace(node, state=state_of(overview, node.id) or "up") for node in nodes)
 
 
 def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
@@ -311,4 +262,6 @@ def _members_of(report: Mapping[str, Any]) -> set[NodeId]:
 
 def _essence(node: NodeInfo | None) -> tuple[Any, ...]:
     """Return the parts of a node whose change `changes` reports; its lag isn't one."""
-    return () if node is None else (node.role, node.is_leader, node.status, node.address, node.client_address)
+    return (
+        () if node is None else (node.role, node.is_leader, node.status, node.state, node.address, node.client_address)
+    )

@@ -1,0 +1,195 @@
+"""The calls of `Cluster` that show and move shards, and wait for the moves."""
+
+import asyncio
+from collections.abc import Callable
+from math import isfinite
+from typing import Final, TypeAlias
+
+from aegis_replication.arguments import real_number
+from aegis_replication.client.arguments import seconds_of, seconds_until, whole
+from aegis_replication.client.client import Client
+from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
+from aegis_replication.ids import GroupId, NodeId, node_id
+from aegis_replication.management import (
+    Describe,
+    ManagementRequest,
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetPolicy,
+    ShardOverview,
+)
+from aegis_replication.shard.planning import HOLDING, NodeState
+
+WAIT_SECONDS: Final = 3600.0
+"""The default timeout of a call that waits for moves."""
+
+POLL_SECONDS: Final = 0.2  # between two overviews while a call waits
+
+OnOverview: TypeAlias = Callable[[ShardOverview], None]
+"""Called with the shards and nodes as they are, about every 0.2 s while a call waits."""
+
+IsDone: TypeAlias = Callable[[ShardOverview], bool]
+
+
+class ClusterShards:
+    """The part of a Cluster that is about shards. Its calls raise InvalidCommand if the cluster isn't sharded.
+
+    Calls that cause moves return the overview when those are over, and take these options:
+
+    * `dry_run=True`: change nothing. `moving` and `planned` of the overview say what would be done, and why.
+    * `wait=False`: return as soon as the request is accepted.
+    * `on_progress`: called with each overview while the call waits.
+    * `timeout`: seconds for all of it, an hour unless given. After DeadlineExceeded the moves go on by themselves.
+    """
+
+    __slots__ = ("client",)
+
+    client: Client
+
+    async def shards(self, *, timeout: float | None = None) -> ShardOverview:
+        """Return the shards with their copies, leaders and sizes, the nodes' states, and the moves."""
+        return await self.client.manage(Describe(), timeout=timeout)
+
+    async def decommission(
+        self,
+        node: NodeId,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Move all replicas away from `node`, and remove it from the cluster. Stop it afterwards.
+
+        Raises ChangeRefused if fewer nodes than the replication factor would be left, or if `resume` calls it off;
+        UnknownMember if `node` is no member, or none any more.
+        """
+        request = SetNodeState(node_id(node), "leaving", dry_run)
+
+        def is_gone(overview: ShardOverview) -> bool:
+            """Whether the node has been removed."""
+            if (state := state_of(overview, request.node)) in HOLDING:
+                raise ChangeRefused(f"{node} is {state} again: somebody has called its decommission off")
+            return state is None
+
+        return await self._carry_out(request, is_gone if wait and not dry_run else None, on_progress, timeout)
+
+    async def resume(self, node: NodeId, *, timeout: float | None = None) -> ShardOverview:
+        """Let `node` lead and hold shards again, after `drain` or an unfinished `decommission`. It doesn't wait."""
+        return await self.client.manage(SetNodeState(node_id(node), "up"), timeout=timeout)
+
+    async def move(
+        self,
+        shard: GroupId,
+        source: NodeId,
+        target: NodeId,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Move the replica of `shard` from the node `source` to the node `target`.
+
+        With `auto_rebalance`, further moves follow if this one upsets the balance. Raises ChangeRefused if `target`
+        can't take the replica, or is lost or leaves meanwhile.
+        """
+        request = MoveReplica(whole("shard", shard), node_id(source), node_id(target), dry_run)
+
+        def has_arrived(overview: ShardOverview) -> bool:
+            """Whether the replica is no longer on its way."""
+            if (state := state_of(overview, request.target)) not in HOLDING:
+                raise ChangeRefused(f"{target} is {state or 'removed'} and can't keep shard {shard}: name another node")
+            return not any(move.shard == shard and request.target in move.targets for move in overview.moving)
+
+        return await self._carry_out(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
+
+    async def rebalance(
+        self,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Spread replicas and leaders evenly, also where `auto_rebalance` is off. A silent node is waited for."""
+        is_done = _is_at_rest if wait and not dry_run else None
+        return await self._carry_out(Rebalance(dry_run), is_done, on_progress, timeout)
+
+    async def wait_at_rest(
+        self, *, on_progress: OnOverview | None = None, timeout: float | None = None
+    ) -> ShardOverview:
+        """Wait until nothing moves or is planned, and each node answers or counts as lost; return the overview."""
+        return await self._carry_out(Describe(), _is_at_rest, on_progress, timeout)
+
+    async def set_policy(
+        self, *, auto_rebalance: bool | None = None, replace_after: float | None = None, timeout: float | None = None
+    ) -> ShardOverview:
+        """Change settings of the whole cluster; None leaves one as it is. `sharding` of the overview shows them.
+
+        * `auto_rebalance`: whether replicas and leaders move for balance. Repair doesn't depend on it.
+        * `replace_after`: seconds that a node may be silent before its replicas are made anew elsewhere.
+        """
+        if auto_rebalance is not None and type(auto_rebalance) is not bool:
+            raise InvalidArgument(f"auto_rebalance = {auto_rebalance!r}: give True or False")
+        replace_after_ms = None
+        if replace_after is not None:
+            seconds = real_number(replace_after)
+            if seconds is None or not isfinite(seconds) or seconds < 1:
+                raise InvalidArgument(f"replace_after = {replace_after!r}: give seconds, 1 or more, such as 300")
+            replace_after_ms = round(seconds * 1000)
+        return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms), timeout=timeout)
+
+    # --- how it is done ---
+
+    async def _drain_shards(
+        self, node: NodeId, wait: bool, on_progress: OnOverview | None, timeout: float | None
+    ) -> None:
+        """Mark `node` as draining, and with `wait` return when other nodes lead all its shards."""
+
+        def leads_none(overview: ShardOverview) -> bool:
+            """Whether each shard on the node has another leader, which won't hand it back."""
+            if state_of(overview, node) == "up":
+                raise ChangeRefused(f"{node} is up again: somebody has called its drain off")
+            rows = [row for row in overview.shards if node in row.copies or node == row.leader]
+            return all(row.leader not in (None, node) and node not in row.voters[:1] for row in rows)
+
+        await self._carry_out(SetNodeState(node, "draining"), leads_none if wait else None, on_progress, timeout)
+
+    async def _carry_out(
+        self, request: ManagementRequest, is_done: IsDone | None, on_progress: OnOverview | None, timeout: float | None
+    ) -> ShardOverview:
+        """Make a request, and return the first overview for which `is_done` holds; without `is_done`, the answer."""
+        seconds = WAIT_SECONDS if timeout is None else seconds_of(timeout)
+        deadline = asyncio.get_running_loop().time() + seconds
+        overview = await self.client.manage(request, timeout=timeout)
+        while is_done is not None:
+            if on_progress is not None:
+                on_progress(overview)
+            if is_done(overview):
+                break
+            if seconds_until(deadline) <= POLL_SECONDS:
+                raise _unfinished(overview, f"not done after {seconds:g} s")
+            await asyncio.sleep(POLL_SECONDS)
+            try:
+                overview = await self.shards(timeout=seconds_until(deadline))
+            except (Unavailable, DeadlineExceeded) as error:  # Unavailable would say that the request had no effect
+                raise _unfinished(overview, f"no news of the moves ({error})") from None
+        return overview
+
+
+def state_of(overview: ShardOverview, node: NodeId) -> NodeState | None:
+    """Return the state of `node`; None if the catalog doesn't have that node."""
+    return next((row.state for row in overview.nodes if row.node == node), None)
+
+
+def _is_at_rest(overview: ShardOverview) -> bool:
+    """Whether no moves are to be expected. While a node is silent and not lost yet, they are only put off."""
+    return overview.is_at_rest and all(row.is_answering or row.state == "lost" for row in overview.nodes)
+
+
+def _unfinished(overview: ShardOverview, why: str) -> DeadlineExceeded:
+    """Return the error of a call that has stopped waiting for moves."""
+    facts = "; ".join([f"moves under way: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
+    return DeadlineExceeded(f"{why}; {facts}. The cluster goes on by itself: repeat the call, or see `aegis status`")

@@ -1,0 +1,114 @@
+"""The settings of a `Cluster`, and the values in which it describes nodes."""
+
+from enum import StrEnum
+
+import msgspec
+
+from aegis_replication.arguments import real_number, whole_number
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.ids import NodeId
+from aegis_replication.shard.planning import NodeState
+
+
+class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits and intervals of a Cluster. They change nothing on its nodes."""
+
+    max_nodes: int = 100  # `add` refuses more
+    heartbeat_interval: float = 1.0  # seconds between two looks of `changes`
+    failure_timeout: float = 5.0  # seconds of silence after which a node counts as down
+    request_timeout: float = 1.0  # seconds in which a node has to say how it is
+
+    def __post_init__(self) -> None:
+        for name in ("heartbeat_interval", "failure_timeout", "request_timeout"):
+            seconds = real_number(getattr(self, name))
+            if seconds is None or not seconds > 0:
+                raise InvalidArgument(f"{name} = {getattr(self, name)!r}: give seconds, more than 0")
+        if (whole_number(self.max_nodes) or 0) < 1:
+            raise InvalidArgument(f"max_nodes = {self.max_nodes!r}: give a whole number, 1 or more")
+
+
+class NodeStatus(StrEnum):
+    """The condition of a node."""
+
+    STARTING = "starting"  # it catches up with the log
+    HEALTHY = "healthy"
+    SUSPECT = "suspect"  # it answers and lacks something, or has been silent for a moment
+    DOWN = "down"  # silent for longer than the failure timeout
+    LEAVING = "leaving"  # a member until the change that removes it is over
+
+
+class ClusterState(StrEnum):
+    """The condition of a cluster."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"  # it takes writes, and a node lacks something or a shard a copy
+    NO_QUORUM = "no_quorum"  # the cluster, its catalog or a shard has no leader: no writes or current reads there
+
+
+class NodeHealth(msgspec.Struct, frozen=True):
+    """What is wrong with a node, and how far it is behind."""
+
+    lacks: tuple[str, ...] = ()  # one sentence for each thing that is wrong, with what to do
+    lag_entries: int = 0  # of the log that it doesn't hold yet
+    silent_seconds: float | None = None  # since the leader heard it; None: not by this leader
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether nothing is wrong with the node."""
+        return not self.lacks
+
+
+class NodeInfo(msgspec.Struct, frozen=True):
+    """One member of the cluster."""
+
+    id: NodeId
+    role: str  # "voter", "learner", "joining" (a learner that will be a voter), "leaving"
+    is_leader: bool
+    status: NodeStatus
+    health: NodeHealth
+    address: str = ""  # where its peers connect
+    client_address: str = ""
+    version: str = ""  # of its program; "" when it doesn't answer
+    state: NodeState | None = None  # "up", "draining", "leaving", "lost"; None without shards, or without a leader
+
+
+class ClusterStats(msgspec.Struct, frozen=True):
+    """A cluster in figures."""
+
+    state: ClusterState
+    leader: NodeId | None
+    nodes: int
+    voters: int
+    healthy_nodes: int
+    quorum: int  # so many voters must have a write
+    under_replicated: int = 0  # shards with too few copies
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether a majority of voters has a leader, so that the cluster takes writes."""
+        return self.state is not ClusterState.NO_QUORUM
+
+
+class ClusterChange(msgspec.Struct, frozen=True):
+    """A node before and after a change. `before` is None for a new member, `after` for a removed one."""
+
+    before: NodeInfo | None
+    after: NodeInfo | None
+
+    @property
+    def node(self) -> NodeId:
+        """The name of the node that changed."""
+        known = self.after or self.before
+        assert known is not None, "a change of no node"
+        return known.id
+
+    @property
+    def kind(self) -> str:
+        """What changed: "added", "removed", "state", "leader", "role" or "status"."""
+        if self.before is None or self.after is None:
+            return "added" if self.before is None else "removed"
+        if self.before.state != self.after.state:
+            return "state"
+        if self.before.is_leader != self.after.is_leader:
+            return "leader"
+        return "role" if self.before.role != self.after.role else "status"
