@@ -18,7 +18,6 @@ from aegis_replication.consensus.messages import (
     EntryFound,
     InstallSnapshot,
     Loss,
-    Message,
     ReadIndex,
     ReadIndexReply,
     RequestVote,
@@ -28,6 +27,7 @@ from aegis_replication.consensus.messages import (
 )
 from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.log import EntryId, Kind, SnapshotMeta, make_entry
+from aegis_replication.shard.reports import ReplicaReport, Report
 from aegis_replication.wire import (
     APPEND,
     HELLO,
@@ -37,6 +37,7 @@ from aegis_replication.wire import (
     REQUEST_VOTE,
     TIMEOUT_NOW,
     Hello,
+    PeerMessage,
     choose_version,
     decode_hello,
     decode_message,
@@ -49,7 +50,7 @@ from aegis_replication.wire import (
 
 ENTRIES = tuple(make_entry(5, 3, index, Kind.COMMANDS, bytes(20), count=1, stamp=9) for index in (7, 8))
 META = SnapshotMeta(term=3, index=6, stamp=1, configuration=b"abc", configuration_index=1)
-MESSAGES: list[Message] = [
+MESSAGES: list[PeerMessage] = [
     RequestVote(4, EntryId(3, 8), pre=True),
     VoteReply(4, granted=True),
     AppendEntries(3, EntryId(2, 6), commit=6, round=1, entries=ENTRIES),
@@ -62,6 +63,7 @@ MESSAGES: list[Message] = [
     EntriesWanted((Loss(2, 7), Loss(-3, 8))),
     EntryFound(ENTRIES[0]),
     EntriesLacked((Loss(2, 7),)),
+    Report(7, 9, {2: ReplicaReport(10, 400, 3, 1, EntryId(3, 8))}, (4,)),
 ]
 PACKETS = [encode_message(5, message) for message in MESSAGES]
 HELLO_PACKET = encode_hello(Hello("peer", 1, 1, cluster="c", node="n1", incarnation=7))
@@ -93,7 +95,7 @@ def damaged(draw: st.DrawFn, originals: list[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_each_message_survives_the_way(message: Message) -> None:
+def test_each_message_survives_the_way(message: PeerMessage) -> None:
     packet = encode_message(5, message)
 
     packets, used = split_packets(packet, len(packet))

@@ -4,9 +4,13 @@ import re
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from aegis_replication import wire
+from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.errors import ProtocolError
+from aegis_replication.management import Describe, MoveReplica, Rebalance, SetNodeState, SetPolicy, decode_management
 from aegis_replication.transport.handshake import take_hello
 from aegis_replication.wire import Hello, Limits
 
@@ -15,10 +19,20 @@ KINDS = {
     name: value
     for name, value in vars(wire).items()
     if name in ("ALIVE", "PIECE", "COMMAND", "QUERY", "STATUS", "PING", "ADMIN", "READ", "BACKUP", "REPLY", "HELLO")
+    or name in ("NODE_MESSAGE", "ROUTES", "MANAGE")
     or name.startswith(
         ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_R", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
     )
 }
+# What clients of version 1 send first: never change it.
+HELLO_1 = bytes.fromhex(
+    "1b010000ff41454749530d0a1ade0016a4726f6c65a6636c69656e74a66c6f7765737401a76869676865737401a7636c7573746572a46465"
+    "6d6fa46e6f6465a0ab696e6361726e6174696f6e00a6746172676574a0ae636c69656e745f61646472657373a0a8666561747572657300a6"
+    "6c696d69747395ce00010000ce00100000ce00200000ce00400000ce00800000a77265667573616ca0ac706565725f61646472657373a0a8"
+    "7072696f7269747901ad636f6e66696775726174696f6e00ae666f726d61745f6869676865737401a76861735f6c6f67c2a66f726967696e"
+    "00a770726f6365737300b2636f6e66696775726174696f6e5f7465726d00ac7265667573616c5f636f646500a8636f6d6d616e6473c400a6"
+    "707974686f6ea0"
+)
 
 
 def table(heading: str) -> dict[str, int]:
@@ -44,7 +58,7 @@ def test_the_table_of_kinds_is_complete_and_right() -> None:
 def test_the_table_of_statuses_is_complete_and_right() -> None:
     names = ("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN",
              "NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL",
-             "LIMIT_EXCEEDED")  # fmt: skip
+             "LIMIT_EXCEEDED", "MOVED")  # fmt: skip
 
     assert table("| status | name |") == {name: vars(wire)[name] for name in names}
 
@@ -73,9 +87,37 @@ def test_the_dump_is_what_a_client_sends() -> None:
 
     hello = take_hello(buffer)
 
-    assert hello == Hello("client", 1, 1, cluster="demo")
+    assert hello == Hello("client", 1, 2, cluster="demo")
     assert bytes(buffer) == wire.encode_request(wire.PING, 0, 7, b"")
     assert sent == wire.encode_hello(hello) + bytes(buffer)
+
+
+def test_a_client_of_version_1_is_understood_and_served_unless_there_are_shards() -> None:
+    whole, sharded = (
+        wire.own_hello("demo", "n1", Introduction(1, is_sharded=each), Limits()) for each in (False, True)
+    )
+
+    hello = take_hello(bytearray(HELLO_1))
+
+    assert hello == Hello("client", 1, 1, cluster="demo")
+    assert wire.choose_version(whole, hello) == 1
+    with pytest.raises(ProtocolError, match="upgrade"):
+        wire.choose_version(sharded, hello)
+
+
+def test_requests_about_shards_are_the_arrays_of_the_page() -> None:
+    arrays = [["describe"], ["node", "n1", "up", True], ["move", 2, "n1", "n4"], ["rebalance"], ["policy", None, 9]]
+
+    found = [decode_management(msgspec.msgpack.encode(array)) for array in arrays]
+
+    assert found == [
+        Describe(),
+        SetNodeState("n1", "up", True),
+        MoveReplica(2, "n1", "n4"),
+        Rebalance(),
+        SetPolicy(None, 9),
+    ]
+    assert all(f'| `["{array[0]}"' in PAGE for array in arrays)
 
 
 async def test_a_node_answers_the_dump_as_the_page_says(sandbox: Any) -> None:
