@@ -127,6 +127,22 @@ async def test_calls_that_are_told_moved_follow_the_shard(cluster: FakeShards, d
 
 
 @story
+async def test_a_node_that_was_found_by_a_hint_is_asked_when_all_others_are_gone(
+    cluster: FakeShards, db: Client
+) -> None:
+    await db.put(cluster.key_in(2), "1")
+    cluster.move(2, "dab")
+    await db.put(cluster.key_in(2), "2")
+    await db.shard_map()
+
+    cluster.move(3, "efg")
+    for name in "abc":
+        cluster.nodes[name].crash()
+
+    assert await db.put(cluster.key_in(3), "1") == 1
+
+
+@story
 async def test_a_shard_is_found_where_it_still_is_while_its_target_is_down(cluster: FakeShards, db: Client) -> None:
     cluster.want(2, "d")
     cluster.nodes["d"].crash()

@@ -217,23 +217,19 @@ class Client(MembersClient, BackupClient):
         current by itself. The options are those of `get`.
         """
         names = [text_key(key) for key in several("keys", keys)]
-        return await self._get_many(names, reading_of(consistency, replica, max_staleness), timeout)
-
-    async def _get_many(
-        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str = ""
-    ) -> Found:
-        """Return what the keys `names` hold. A transaction gives its reads a `name`; they must keep to one shard."""
+        where = reading_of(consistency, replica, max_staleness)
         if not names:
             return []
-        seconds = await self._route(name or "get many", timeout)
-        source = self._shards or self._home
-        if name and self._shards is not None:
-            source = self._shards.group_of_all(names, name)
-        items = await source.get_many(names, reading, seconds, name)
-        return [
-            None if item is None else KeyValue(key, item.value, item.version)
-            for key, item in zip(names, items, strict=True)
-        ]
+        seconds = await self._route("get many", timeout)
+        return await (self._shards or self._home).get_many(names, where, seconds)
+
+    async def _get_together(
+        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
+    ) -> Found:
+        """Return what the keys `names` hold, for a transaction. Raises InvalidCommand unless they are in one shard."""
+        seconds = await self._route(name, timeout)
+        group = self._home if self._shards is None else self._shards.group_of_all(names, name)
+        return await group.get_many(names, reading, seconds, name)
 
     async def delete(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -440,7 +436,7 @@ class Client(MembersClient, BackupClient):
         requests may take as long as any call of this client.
         """
         seconds = None if timeout is None else seconds_of(timeout)
-        return Transaction(self._get_many, self._write, timeout=seconds, random=self._random)
+        return Transaction(self._get_together, self._write, timeout=seconds, random=self._random)
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[Result]], *, timeout: float | None = None

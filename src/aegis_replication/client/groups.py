@@ -17,6 +17,7 @@ from aegis_replication.state_machine.commands import (
     Command,
     GetMany,
     Item,
+    KeyValue,
     Stats,
     decode_result,
     encode_query,
@@ -63,14 +64,17 @@ class Group:
         return answer
 
     async def get_many(
-        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str
-    ) -> list[Item | None]:
+        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+    ) -> list[KeyValue | None]:
         """Return what `keys` hold, in their order. Large answers take several requests, with `seconds` for each."""
         found: list[Item | None] = []
         while len(found) < len(keys):
             query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
             found += decode_result(GetMany, await self.ask(query, reading, seconds, name))
-        return found
+        return [
+            None if item is None else KeyValue(key, item.value, item.version)
+            for key, item in zip(keys, found, strict=True)
+        ]
 
     async def _members(self, *, timeout: float) -> MemberList:
         """Return the group's members as its leader sees them."""

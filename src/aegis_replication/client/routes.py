@@ -154,8 +154,7 @@ class RouteTable:
             self.map, self._revision = found, routes.revision
         reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
         self._addresses |= reachable
-        in_use = self._exchange.links.addresses()
-        self._exchange.add_endpoints(each for node, each in reachable.items() if node not in in_use)
+        self._exchange.add_endpoints(reachable.values())
 
     # --- as a Sender ---
 

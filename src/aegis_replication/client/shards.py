@@ -19,7 +19,6 @@ from aegis_replication.state_machine.commands import (
     Command,
     Count,
     DeleteRange,
-    Item,
     Keys,
     KeyValue,
     Page,
@@ -85,15 +84,13 @@ class Shards:
 
     # --- reads ---
 
-    async def get_many(
-        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str
-    ) -> list[Item | None]:
+    async def get_many(self, keys: list[bytes], reading: Reading | None, seconds: float) -> list[KeyValue | None]:
         """Return what `keys` hold, in their order."""
         owners = [self.id_of(key) for key in keys]
         parts: dict[GroupId, list[bytes]] = {}
         for key, shard in zip(keys, owners, strict=True):
             parts.setdefault(shard, []).append(key)
-        found = await _gather({id_: self._groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
+        found = await _gather({id_: self._groups[id_].get_many(parts[id_], reading, seconds) for id_ in parts})
         items = {shard: iter(part) for shard, part in found.items()}
         return [next(items[shard]) for shard in owners]
 
