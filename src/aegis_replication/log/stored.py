@@ -54,3 +54,4 @@ class RecoveredGroup(msgspec.Struct):
     entries: list[Entry]
     snapshot: SnapshotMeta | None = None
     damaged: tuple[LogIndex, ...] = ()  # entries of which only the header is right, not the payload
+    damaged_snapshot: LogIndex = 0  # of the catalog: where a snapshot ends that was passed over as damaged; 0: none was

@@ -81,8 +81,12 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         return Placement(self.shard, voters, self.version, self.version, voters, committed)
 
     def without_directory_of(self, node: NodeId) -> "Placement":
-        """Return the placement when the holder `node` has a new data directory, which has forgotten its votes."""
-        voters = tuple(each for each in self.shard.voters if each != node)
+        """Return the placement when the holder `node` has a new data directory, which has forgotten its votes.
+
+        A holder that was to give up its replica keeps it in the place of `node`: it may be the only copy.
+        """
+        kept = [each for each in self.settled_voters if each in self.holders and each not in self.shard.voters]
+        voters = tuple(each for each in (*self.shard.voters, *kept) if each != node)[: len(self.shard.voters)]
         moved = self.moved_to(voters, f"{node} has a new directory")
         return replace(moved, holders=tuple(each for each in moved.holders if each != node), wiped=(*self.wiped, node))
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.admin import AdminRequest
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.engine.events import PeerDisconnected
 from aegis_replication.engine.spec import ReplicaLimits
@@ -29,7 +28,7 @@ from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, Simulated
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.host_settings import HostSettings
 from aegis_replication.simulation.network import CALM, Network, Weather
-from aegis_replication.simulation.operator import Operator, Task
+from aegis_replication.simulation.operator import Operator, Task, Wish
 from aegis_replication.simulation.standing import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
@@ -227,7 +226,7 @@ class Cluster:
         operator = self.operators[index] = Operator(index, group, self.clock, lambda: self.nodes, self._send)
         return operator
 
-    def administer(self, request: AdminRequest, *, within_ms: float = 10_000.0) -> bool:
+    def administer(self, request: Wish, *, within_ms: float = 10_000.0) -> bool:
         """Ask for a change of members or a hand-over, and let time pass until it has ended.
 
         Returns whether it was done; False means that it was refused. Raises Unavailable after `within_ms`.

@@ -21,7 +21,7 @@ from aegis_replication.errors import (
     WrongIdentity,
     cure_of,
 )
-from aegis_replication.ids import FIRST_SHARD, GroupId
+from aegis_replication.ids import CATALOG_GROUP, FIRST_SHARD, GroupId
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
 from aegis_replication.storage.base import FORMAT_VERSION, Identity, StorageStats
 from aegis_replication.storage.files import Files, RealFiles
@@ -121,6 +121,8 @@ class DirectoryStorage:
                     self.snapshots.drop(group)
                 if group >= FIRST_SHARD:  # the engine frees only the shards that it is told of
                     groups.setdefault(group, RecoveredGroup(HardState(), NOTHING, []))
+            if CATALOG_GROUP in groups:
+                groups[CATALOG_GROUP].damaged_snapshot = self.snapshots.damaged_index(CATALOG_GROUP)
             self.snapshots.remove_leftovers()
         self._is_recovered = True
         return groups

@@ -16,7 +16,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
-from aegis_replication.ids import GroupId, LogIndex, Term
+from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, Term
 from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.snapshot_arrival import Arrival
@@ -140,6 +140,10 @@ class FileSnapshots:
             del self._newest[group]
             self._sizes.pop(group, None)
 
+    def damaged_index(self, group: GroupId) -> LogIndex:
+        """Return the last entry of the group's newest snapshot that was found damaged; 0 if none was."""
+        return max((snapshot.index for snapshot in self._damaged.get(group, ())), default=0)
+
     def _list_snapshots(self) -> dict[GroupId, list[EntryId]]:
         """Return the complete snapshots of each group, by their names."""
         found: dict[GroupId, list[EntryId]] = {}
@@ -177,9 +181,10 @@ class FileSnapshots:
         return f"{self.path}/{snapshot_name(group, snapshot, kind)}"
 
     def _remove_older(self, group: GroupId, snapshots: Iterable[EntryId]) -> None:
-        """Remove the files of all `snapshots` but the newest."""
+        """Remove the files of all `snapshots` but the newest. A damaged catalog stays, for `damaged_index`."""
+        kept = self._damaged.get(group, ()) if group == CATALOG_GROUP else ()
         for snapshot in snapshots:
-            if snapshot != self._newest[group].id:
+            if snapshot != self._newest[group].id and snapshot not in kept:
                 with contextlib.suppress(FileNotFoundError):
                     self._files.unlink(self.path_of(group, snapshot))
 

@@ -138,7 +138,10 @@ def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
     if not placement.settled_version or survey.leader(placement) is None:
         return f"shard {move.shard} has no leader"
     arriving = set(before) - set(placement.settled_voters)
-    if not placement.is_settled and all(catalog.nodes[node].state in HOLDING for node in arriving):
+    is_called_off = any(catalog.nodes[node].state not in HOLDING for node in arriving)
+    # A repair waits for no earlier move, which may itself be waiting for the lost node.
+    is_repair = any(catalog.nodes[node].state == "lost" for node in before if node not in move.voters)
+    if not (placement.is_settled or is_called_off or is_repair):
         return f"shard {move.shard} is moving already"
     for node in move.voters:
         if node not in before and (obstacle := survey.arrival_obstacle(node, placement, catalog)):

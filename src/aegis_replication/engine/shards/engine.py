@@ -87,7 +87,7 @@ class ShardedEngine(ReplicationEngine):
         )
         # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
         self._closed = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
-        self._saved = SavedCatalog(self.home)
+        self._saved = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
         self._period_ms = spec.config.election_timeout_max_ms
         self._next_period_ms = now_ms
         self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
@@ -243,10 +243,15 @@ class ShardedEngine(ReplicationEngine):
             self.manager.on_report(source, message)
         elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
             return
-        elif self._is_leaving and isinstance(message, TimeoutNow) and source == replica.raft.leader:
-            self._effects.messages.append((source, event.group, message))  # declines to lead
+        elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
+            self._effects.messages.append((source, event.group, message))
         else:
             replica.on_message(source, message, self._effects)
+
+    def _declines_to_lead(self, replica: Replica) -> bool:
+        """Whether this node is about to stop, or is drained and offered the catalog, as for its high priority."""
+        row = self.catalog.nodes.get(self.node)
+        return self._is_leaving or (replica is self.home and row is not None and row.wanted != "up")
 
     def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
         """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""

@@ -6,6 +6,7 @@ that have come back. A saved catalog never goes back, and it is there at once, a
 
 from aegis_replication.engine.effects import Effects
 from aegis_replication.engine.replica import Replica
+from aegis_replication.ids import LogIndex
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine.catalog import catalog_of
 
@@ -13,10 +14,11 @@ from aegis_replication.state_machine.catalog import catalog_of
 class SavedCatalog:
     """Has each revision of the catalog saved, and shows it once that is done."""
 
-    __slots__ = ("_home", "_retry_ms", "_unsaved", "catalog")
+    __slots__ = ("_damaged_index", "_home", "_retry_ms", "_unsaved", "catalog")
 
-    def __init__(self, home: Replica) -> None:
-        self._home = home
+    def __init__(self, home: Replica, damaged_index: LogIndex) -> None:
+        """`damaged_index` is where a damaged snapshot ends. The node may have acted on it: nothing older is shown."""
+        self._home, self._damaged_index = home, damaged_index
         self.catalog = Catalog()
         # The revision that waits for its snapshot; `catalog` itself if none does.
         self._unsaved = self.catalog
@@ -27,7 +29,7 @@ class SavedCatalog:
         """Take up the newest saved revision, and have a later one saved. Returns whether `catalog` has changed."""
         home, before = self._home, self.catalog
         applied = catalog_of(home.machine)
-        if applied.revision <= before.revision:
+        if applied.revision <= before.revision or home.applied < self._damaged_index:
             return False
         saved_index = home.snapshots.newest.index if home.snapshots.newest else 0
         for candidate in (self._unsaved, applied):
