@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import msgspec
@@ -48,7 +49,7 @@ class FakeCluster:
         return connection
 
     def client(self, *endpoints: str, timeout: float = 10.0) -> Client:
-        return Client(self, endpoints or [*self.nodes], timeout=timeout)
+        return Client(self, endpoints or [*self.nodes], timeout=timeout, random=Random(0))
 
     def commands(self) -> list[tuple[bytes, int, int, Any]]:
         """Session, sequence, floor and body of every command that came, as often as it came."""

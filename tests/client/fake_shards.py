@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 from itertools import count
-from random import Random
 
 import msgspec
 from fake_nodes import Answer, Connection, FakeCluster, FakeNode
@@ -11,7 +10,6 @@ from msgspec.structs import replace
 
 from aegis_replication import wire
 from aegis_replication.admin import MemberList, MemberRow
-from aegis_replication.client.client import Client
 from aegis_replication.management import Routes
 from aegis_replication.shard import Shard, ShardMap
 from aegis_replication.transport.client_connection import OnLost, OnReplies
@@ -39,9 +37,6 @@ class FakeShards(FakeCluster):
         connection = await super().dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
         connection.hello = replace(connection.hello, is_sharded=True)
         return connection
-
-    def client(self, *endpoints: str, timeout: float = 10.0) -> Client:
-        return Client(self, endpoints or [*self.nodes], timeout=timeout, random=Random(1))
 
     def key_in(self, shard: int) -> bytes:
         return next(key for n in count() if self.map.shard_for_key(key := b"k%d" % n).id == shard)
