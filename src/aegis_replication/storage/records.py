@@ -198,11 +198,13 @@ def later_headers(seed: int, segment: int, data: bytes, offset: int) -> list[Hea
     """Return all headers at or after `offset` that stand where they were written, whatever lies between them."""
     pattern = _PATTERN.pack(MAGIC, segment)
     found: list[Header] = []
-    at = data.find(pattern, offset)
+    # A segment mostly ends in megabytes of zeros. One byte is looked for in them many times as fast as the pattern.
+    end = data.rfind(pattern[:1], offset) + len(pattern)
+    at = data.find(pattern, offset, end)
     while at >= 0:
         if at % ALIGNMENT == 0 and (header := read_header(seed, segment, data, at)) is not None:
             found.append(header)
-        at = data.find(pattern, at + 1)
+        at = data.find(pattern, at + 1, end)
     return found
 
 
