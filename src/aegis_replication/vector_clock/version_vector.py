@@ -13,6 +13,8 @@ from aegis_replication.vector_clock.runs import Runs
 Dot: TypeAlias = tuple[str, int]
 """One event: the actor's name and its count, which starts at 1."""
 
+_NONE: tuple[()] = ()
+
 
 class VersionVector:
     """A set of dots: per actor a prefix 1..n, and beyond it what came out of order, as runs.
@@ -23,13 +25,17 @@ class VersionVector:
 
     __slots__ = ("_prefix", "_beyond", "_is_key")
 
-    def __init__(self, prefix: Mapping[str, int] | Iterable[tuple[str, int]] = (), dots: Iterable[Dot] = ()) -> None:
+    def __init__(
+        self, prefix: Mapping[str, int] | Iterable[tuple[str, int]] = _NONE, dots: Iterable[Dot] = _NONE
+    ) -> None:
         # Actor -> n: 1..n are all seen. Invariant: no n is 0.
         self._prefix: dict[str, int] = {}
         # Actor -> what is seen beyond. Invariant: no list is empty, and its first run starts above prefix + 1.
         self._beyond: dict[str, Runs] = {}
         # Whether __hash__ was asked; only rises.
         self._is_key = False
+        if prefix is _NONE and dots is _NONE:  # every copy begins so, and checking arguments costs more than copying
+            return
         for actor, last in counts_of(prefix).items():
             if count(last):
                 self.add_run(actor, 1, last)
