@@ -61,17 +61,16 @@ def test_a_prefix_range_is_exact(key: tuple[Any, ...], length: int, other: Any) 
 
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data())
-def test_every_key_has_one_range(name: str, case: st.DataObject) -> None:
+def test_each_key_has_one_range_also_after_a_split_and_from_bytes(name: str, case: st.DataObject) -> None:
+    """The laws judge the same example: to draw one costs more than to judge it."""
     strategy, keys = STRATEGIES[name]
-    cuts = [] if name == "slots" else case.draw(st.lists(keys, max_size=3))
-    laws.every_key_has_one_range(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), cuts)
+    cuts = case.draw(st.lists(keys, max_size=3)) if name in CUTTABLE else []
+    looked_up = case.draw(st.lists(keys, min_size=1, max_size=8))
 
-
-@pytest.mark.parametrize("name", CUTTABLE)
-@given(case=st.data())
-def test_splitting_moves_only_its_own_keys(name: str, case: st.DataObject) -> None:
-    strategy, keys = STRATEGIES[name]
-    laws.splitting_moves_only_its_own_keys(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), case.draw(keys))
+    laws.every_key_has_one_range(strategy, looked_up, cuts)
+    laws.partitionings_read_back(strategy, looked_up, cuts)
+    if name in CUTTABLE:
+        laws.splitting_moves_only_its_own_keys(strategy, looked_up, case.draw(keys))
 
 
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
@@ -90,14 +89,6 @@ def test_a_prefix_scan_misses_nothing(name: str, case: st.DataObject) -> None:
     strategy, keys = STRATEGIES[name]
     prefix = case.draw(keys)[: case.draw(st.integers(1, 2))]
     laws.a_prefix_scan_misses_nothing(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), prefix)
-
-
-@pytest.mark.parametrize("name", sorted(STRATEGIES))
-@given(case=st.data())
-def test_partitionings_read_back(name: str, case: st.DataObject) -> None:
-    strategy, keys = STRATEGIES[name]
-    cuts = [] if name == "slots" else case.draw(st.lists(keys, max_size=3))
-    laws.partitionings_read_back(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), cuts)
 
 
 @given(

@@ -13,54 +13,38 @@ EXACT = ["ring", "ketama", "maglev", "bounded_load"]
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-@given(case=st.data())
-def test_a_batch_is_its_single_lookups(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
-    laws.a_batch_is_its_single_lookups(MAKERS[algorithm], nodes, case.draw(laws.keys))
+@given(case=st.data(), keys=laws.keys, replicas=st.integers(1, 10))
+def test_a_placement_keeps_the_laws_of_lookups(
+    algorithm: str, case: st.DataObject, keys: list[str | bytes], replicas: int
+) -> None:
+    """The laws judge the same example: to draw one costs more than to judge it."""
+    make, nodes = MAKERS[algorithm], case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
+    leaver = case.draw(st.sampled_from([None, *(node.id for node in nodes)]))
 
-
-@pytest.mark.parametrize("algorithm", sorted(set(EVERY) - ORDERED))
-@given(case=st.data())
-def test_the_order_of_additions_does_not_matter(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
-    laws.the_order_of_additions_does_not_matter(MAKERS[algorithm], nodes, case.draw(laws.keys))
-
-
-@pytest.mark.parametrize("algorithm", sorted(MINIMAL))
-@given(case=st.data())
-def test_only_the_newcomer_gains(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(least=2, weighted=algorithm in WEIGHTED))
-    laws.only_the_newcomer_gains(MAKERS[algorithm], nodes, case.draw(laws.keys))
-
-
-@pytest.mark.parametrize("algorithm", sorted({*MINIMAL, "bounded_load"}))
-@given(case=st.data())
-def test_only_the_leaver_loses(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(least=2, weighted=algorithm in WEIGHTED))
-    leaver = nodes[-1] if algorithm == "jump" else case.draw(st.sampled_from(nodes))
-    laws.only_the_leaver_loses(MAKERS[algorithm], nodes, leaver.id, case.draw(laws.keys))
-
-
-@pytest.mark.parametrize("algorithm", sorted({*MINIMAL, "maglev", "ketama"}))
-@given(case=st.data())
-def test_coming_back_undoes_leaving(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(least=2, weighted=algorithm in WEIGHTED))
-    leaver = nodes[-1] if algorithm == "jump" else case.draw(st.sampled_from(nodes))
-    laws.coming_back_undoes_leaving(MAKERS[algorithm], nodes, leaver, case.draw(laws.keys))
+    laws.a_batch_is_its_single_lookups(make, nodes, keys)
+    laws.replicas_are_distinct_and_begin_with_the_primary(make, nodes, keys, replicas)
+    laws.bytes_bring_it_back(make, nodes, leaver, keys)
+    laws.shares_add_up(make, nodes)
+    if algorithm not in ORDERED:
+        laws.the_order_of_additions_does_not_matter(make, nodes, keys)
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-@given(case=st.data(), n=st.integers(1, 10))
-def test_replicas_are_distinct_and_begin_with_the_primary(algorithm: str, case: st.DataObject, n: int) -> None:
-    nodes = case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
-    laws.replicas_are_distinct_and_begin_with_the_primary(MAKERS[algorithm], nodes, case.draw(laws.keys), n)
+@given(case=st.data(), keys=laws.keys)
+def test_a_placement_keeps_the_laws_of_coming_and_going(
+    algorithm: str, case: st.DataObject, keys: list[str | bytes]
+) -> None:
+    make, nodes = MAKERS[algorithm], case.draw(laws.node_lists(least=2, weighted=algorithm in WEIGHTED))
+    leaver = nodes[-1] if algorithm == "jump" else case.draw(st.sampled_from(nodes))
 
-
-@pytest.mark.parametrize("algorithm", ["ring", "rendezvous"])
-@given(case=st.data())
-def test_the_backup_takes_over(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(least=2, weighted=True))
-    laws.the_backup_takes_over(MAKERS[algorithm], nodes, case.draw(laws.keys))
+    if algorithm in MINIMAL:
+        laws.only_the_newcomer_gains(make, nodes, keys)
+    if algorithm in {*MINIMAL, "bounded_load"}:
+        laws.only_the_leaver_loses(make, nodes, leaver.id, keys)
+    if algorithm in {*MINIMAL, "maglev", "ketama"}:
+        laws.coming_back_undoes_leaving(make, nodes, leaver, keys)
+    if algorithm in {"ring", "rendezvous"}:
+        laws.the_backup_takes_over(make, nodes, keys)
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
@@ -70,25 +54,11 @@ def test_replicas_spread_as_far_as_they_can(algorithm: str, case: st.DataObject,
     laws.replicas_spread_as_far_as_they_can(MAKERS[algorithm], nodes, case.draw(laws.keys), n)
 
 
-@pytest.mark.parametrize("algorithm", EVERY)
-@given(case=st.data())
-def test_bytes_bring_it_back(algorithm: str, case: st.DataObject) -> None:
-    nodes = case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
-    leaver = case.draw(st.sampled_from([None, *(node.id for node in nodes)]))
-    laws.bytes_bring_it_back(MAKERS[algorithm], nodes, leaver, case.draw(laws.keys))
-
-
 @pytest.mark.parametrize("algorithm", EXACT)
 @given(case=st.data())
 def test_a_plan_covers_every_move(algorithm: str, case: st.DataObject) -> None:
     before, after = case.draw(laws.node_lists(weighted=True)), case.draw(laws.node_lists(weighted=True))
     laws.a_plan_covers_every_move(MAKERS[algorithm], before, after, case.draw(laws.keys))
-
-
-@pytest.mark.parametrize("algorithm", EVERY)
-@given(case=st.data())
-def test_shares_add_up(algorithm: str, case: st.DataObject) -> None:
-    laws.shares_add_up(MAKERS[algorithm], case.draw(laws.node_lists(weighted=algorithm in WEIGHTED)))
 
 
 @given(steps=laws.changes)
