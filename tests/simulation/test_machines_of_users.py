@@ -62,11 +62,9 @@ def test_a_machine_can_bring_its_own_requests() -> None:
 
 
 def test_sessions_protect_a_users_machine_too() -> None:
-    failed = [
-        seed for seed in range(10) if not run(seed, mutant="retry_applied_again", machine=f"{MACHINES}:Shop").is_good
-    ]
+    reports = (run(seed, mutant="retry_applied_again", machine=f"{MACHINES}:Shop") for seed in range(10))
 
-    assert failed
+    assert any(not report.is_good for report in reports)
 
 
 @pytest.mark.parametrize(

@@ -23,16 +23,19 @@ TESTS = {name: found for name, found in FOUND_BY.items() if isinstance(found, st
 # Each mutant is built into a process of its own that has read the program, but no test yet. pytest warns that it can't
 # rewrite the package's assertions any more.
 WITH_MUTANTS = """
-import json, os, sys
-import hypothesis, pytest
+import gc, json, os, sys
+import hypothesis, pytest, pytest_asyncio.plugin, pytest_timeout, xdist.scheduler
 from aegis_replication.simulation.mutants import find
-quiet = ["-q", "-x", "--tb=short", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
+quiet = ["-q", "-x", "--tb=native", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
+plugins = ["--disable-plugin-autoload", "-p", "pytest_asyncio.plugin", "-p", "pytest_timeout"]
+plugins += ["-p", "aegis_replication.testing"]
+gc.freeze()
 tests, folder = json.loads(sys.argv[1]), sys.argv[2]
 for name, test in tests.items():
     if os.fork() == 0:
         os.dup2(os.open(os.path.join(folder, name), os.O_CREAT | os.O_WRONLY), 1)
         with find(name).applied():
-            pytest.main([test, *quiet])
+            pytest.main([test, *quiet, *plugins, "--basetemp", os.path.join(folder, "tmp")])
         sys.stdout.flush()
         os._exit(0)
     os.wait()

@@ -6,24 +6,33 @@ import msgspec
 import pytest
 
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument
-from aegis_replication.simulation import load_recording, replay, run, run_many, save_recording
+from aegis_replication.simulation import Report, load_recording, replay, run, run_many, save_recording
 
 MUTANT = "reply_before_commit"
 
 
-def test_reports_add_up() -> None:
-    one, other = run(1), run(2)
+@pytest.fixture(scope="module")
+def good() -> Report:
+    """The report of seed 1."""
+    return run(1)
 
-    both = run_many([2, 1], workers=1)
 
+def test_reports_are_told_as_they_come_and_add_up(good: Report) -> None:
+    told: list[tuple[int, Report]] = []
+
+    both = run_many([2, 1], workers=1, on_report=lambda seed, report: told.append((seed, report)))
+
+    assert [(seed, report.seeds) for seed, report in told] == [(2, 1), (1, 1)]
+    (_, other), (_, one) = told
+    assert one == good
     assert both.seeds == 2
     assert both.events == one.events + other.events
     assert both.operations_acknowledged == one.operations_acknowledged + other.operations_acknowledged
     assert both.faults["crash"] == one.faults["crash"] + other.faults["crash"]
 
 
-def test_a_report_as_json_has_the_promised_fields() -> None:
-    fields = msgspec.json.decode(msgspec.json.encode(run(1)))
+def test_a_report_as_json_has_the_promised_fields(good: Report) -> None:
+    fields = msgspec.json.decode(msgspec.json.encode(good))
 
     assert fields.keys() >= {
         "seeds",
@@ -36,14 +45,6 @@ def test_a_report_as_json_has_the_promised_fields() -> None:
         "not_live",
         "trace_digest",
     }
-
-
-def test_each_report_is_told_as_it_comes() -> None:
-    told = []
-
-    run_many(range(3), workers=1, on_report=lambda seed, report: told.append((seed, report.seeds)))
-
-    assert told == [(0, 1), (1, 1), (2, 1)]
 
 
 def test_a_violation_names_seed_promise_and_moment_and_tells_its_story() -> None:
@@ -82,9 +83,9 @@ def test_a_recording_of_a_mistake_that_is_gone_breaks_nothing_any_more(tmp_path:
     assert replay(msgspec.structs.replace(recording, mutant=None)) is None
 
 
-def test_only_failures_are_recorded(tmp_path: Path) -> None:
+def test_only_failures_are_recorded(tmp_path: Path, good: Report) -> None:
     with pytest.raises(InvalidArgument, match="nothing failed"):
-        save_recording(tmp_path / "run.json", run(1))
+        save_recording(tmp_path / "run.json", good)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"seed": 1}', b'"text"'])
