@@ -1,22 +1,46 @@
 """Settings that hold for every test of the project, and which tests may run side by side."""
 
+import fcntl
+import gc
+import sys
+from collections.abc import Generator
 from typing import Any
 
 import pytest
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
+from aegis_replication.storage.directory import DirectoryStorage
+
 # Time is never a test's verdict, and a failure prints what reproduces it. `make laws` draws many more examples. Where
 # CI is set, the profile that hypothesis loads there is this one's parent: every run draws the same examples.
 settings.register_profile("aegis", deadline=None, print_blob=True, max_examples=50)
 settings.load_profile("aegis")
 
+# With Python's own thresholds a process spends much of its time on visits to objects that are still in use.
+gc.set_threshold(50_000, 10, 10)
+
+# Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
+FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/stories/")
+
+SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
+
+
+@pytest.fixture
+def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes in this process and those of `cluster_of` make small log segments.
+
+    A new node fills three segments with zeros, which costs more than all else in a test that writes little.
+    """
+    monkeypatch.setitem(DirectoryStorage.open.__kwdefaults__, "segment_bytes", SMALL_SEGMENT_BYTES)
+    monkeypatch.setenv("TEST_SEGMENT_BYTES", str(SMALL_SEGMENT_BYTES))
+
 
 class InGroups(LoadScopeScheduling):  # type: ignore[misc]
-    """Gives groups of tests to one worker each, the largest first, and then test after test to whoever is free.
+    """Gives file after file to the worker that is free, so that the tests of a file share what its fixtures made.
 
-    Tests with real processes are two groups, so that two of them run at once: each starts three nodes or more. Tests of
-    one file in a group share what its fixtures made. pytest-xdist's own groups come to nothing with pytest 9.2.
+    Files with real processes are two groups, so that two such tests run at once: each starts three nodes or more.
+    pytest-xdist's own groups come to nothing with pytest 9.2.
     """
 
     def __init__(self, config: pytest.Config, log: Any) -> None:
@@ -24,14 +48,36 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
         self._files: dict[str, int] = {}  # with real processes, numbered
 
     def _split_scope(self, nodeid: str) -> str:
-        """The group of a test, or the test."""
+        """Return the name of a test's group."""
         file = nodeid.partition("::")[0]
         if file.startswith("tests/process/"):
-            return f"process {self._files.setdefault(file, len(self._files)) % 2}"
-        return file if file == "tests/simulation/test_smoke_seeds.py" else nodeid
+            return f"tests/process/{self._files.setdefault(file, len(self._files)) % 2}"
+        return file
+
+    def _assign_work_unit(self, node: Any) -> None:
+        """Give `node` the next group: those of FIRST in that order, then the one with the most tests."""
+        urgent = next((group for folder in FIRST for group in self.workqueue if group.startswith(folder)), None)
+        if urgent is not None:
+            self.workqueue.move_to_end(urgent, last=False)
+        super()._assign_work_unit(node)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> InGroups | None:
     """For `--dist loadgroup`."""
     return InGroups(config, log) if config.getvalue("dist") == "loadgroup" else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Let one worker at a time import a test file: the first compiles it, and the others find its bytecode."""
+    if not isinstance(collector, pytest.Module) or sys.dont_write_bytecode:
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector away from modules and collected tests, which stay until the end."""
+    gc.freeze()

@@ -13,6 +13,8 @@ import pytest
 from aegis_replication import RaftConfig, RaftNode, StorageError
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 spec = spec_from_file_location("accounts", Path(__file__).parents[2] / "examples" / "sqlite_machine.py")
 assert spec is not None
 assert spec.loader is not None

@@ -10,6 +10,8 @@ import pytest
 from aegis_replication import InvalidArgument, LocalCluster, OutcomeUnknown, RaftConfig, RaftNode, Unavailable
 from aegis_replication.errors import ConfigError, WrongIdentity
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 
 async def test_it_begins_with_a_leader_and_ends_with_nobody() -> None:
     async with LocalCluster(3) as cluster:

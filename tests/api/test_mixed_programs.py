@@ -10,6 +10,8 @@ import pytest
 
 import aegis_replication as aegis
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 NODES = ["n1", "n2", "n3"]
 
 

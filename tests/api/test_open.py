@@ -22,6 +22,8 @@ from aegis_replication.errors import (
 )
 from aegis_replication.local import Database
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 
 class Counter(aegis.StateMachine):
     total: int = 0

@@ -9,6 +9,8 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.errors import CorruptRecord, StorageError, WrongIdentity
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 
 async def backed_up(tmp_path: Path) -> Path:
     async with aegis.open(tmp_path / "orders") as db:

@@ -10,6 +10,8 @@ from aegis_replication.cli import endings
 from aegis_replication.local import LocalCluster
 from aegis_replication.offline.restoring import restore
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory: pytest.TempPathFactory):

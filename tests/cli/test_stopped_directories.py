@@ -10,6 +10,8 @@ from aegis_replication.cli import endings
 from aegis_replication.demo.copies import compare_copies
 from aegis_replication.local import LocalCluster
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 MARKER = b"a value that is easy to find"
 
 

@@ -17,6 +17,8 @@ from aegis_replication.offline.restoring import restore
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.inspection import Inspection
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 NOW_MS = 1_790_000_000_000
 
 

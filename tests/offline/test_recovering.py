@@ -25,6 +25,8 @@ from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.inspection import Inspection
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 NOW_MS = 1_790_000_000_000
 
 

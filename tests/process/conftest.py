@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from copies import ORIGINAL
+from copies import ORIGINAL, PROGRAMS
 
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import OutcomeUnknown
@@ -40,24 +40,39 @@ def as_in_a_terminal() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def copied_nodes(as_in_a_terminal: None) -> Iterator[None]:
-    """Nodes of `cluster_of` begin as copies of a process that has read the program; all others as a user's do."""
+def copy_nodes(patch: pytest.MonkeyPatch, launcher: list[str], module: str = "") -> None:
+    """Let the nodes of `launcher` begin as copies of a process that has read the program, and run `module` if named."""
     start = NodeProcess.start
 
     def copy_or_start(node: NodeProcess) -> None:
-        if node.launcher != LAUNCH:
+        if node.launcher != launcher:
             start(node)
             return
         node.directory.parent.mkdir(parents=True, exist_ok=True)
         node.log_path.touch()
-        words, environment = node.command()[len(LAUNCH) :], {**os.environ, **node.environment}
-        node.process = ORIGINAL.start(words, environment, node.log_path, node.log_path)
+        words, environment = node.command()[len(launcher) :], {**os.environ, **node.environment}
+        node.process = ORIGINAL.start(words, environment, node.log_path, node.log_path, module=module)
 
+    patch.setattr(NodeProcess, "start", copy_or_start)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def copied_nodes(as_in_a_terminal: None) -> Iterator[None]:
+    """Nodes of `cluster_of` begin as copies of a process that has read the program; all others as a user's do."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NodeProcess, "start", copy_or_start)
+        copy_nodes(patch, LAUNCH)
         yield
     ORIGINAL.end()
+
+
+@pytest.fixture
+def all_nodes_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes of LocalProcesses and of `verify` begin as copies too.
+
+    Not for faults of clocks: a copy has chosen its clock before `verify` can replace it.
+    """
+    for module in PROGRAMS:
+        copy_nodes(monkeypatch, [sys.executable, "-m", module], module)
 
 
 @pytest.fixture

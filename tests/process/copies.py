@@ -9,6 +9,7 @@ import importlib
 import json
 import os
 import pkgutil
+import runpy
 import signal
 import subprocess
 import sys
@@ -24,6 +25,8 @@ import launch_node
 import aegis_replication
 
 PAUSE_SECONDS = 0.01
+# The modules that a copy can run as `python -m` does.
+PROGRAMS = ("aegis_replication.cli.main", "aegis_replication.verify.faulty_node")
 
 
 class Copy:
@@ -32,12 +35,14 @@ class Copy:
     def __init__(self, original: "Original", pid: int) -> None:
         self._original, self.pid = original, pid
         self.returncode: int | None = None
+        self._lock = threading.Lock()  # an exit code can be fetched only once
 
     def poll(self) -> int | None:
         """Its exit code; None while it runs."""
-        if self.returncode is None:
-            self.returncode = self._original.ask({"ended": self.pid})
-        return self.returncode
+        with self._lock:
+            if self.returncode is None:
+                self.returncode = self._original.ask({"ended": self.pid})
+            return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
         """Its exit code, once it has ended. Raises subprocess.TimeoutExpired."""
@@ -82,11 +87,18 @@ class Original:
             return json.loads(self._process.stdout.readline())
 
     def start(
-        self, words: Sequence[str], environment: Mapping[str, str], out: Path, err: Path, stdin: Path | None = None
+        self,
+        words: Sequence[str],
+        environment: Mapping[str, str],
+        out: Path,
+        err: Path,
+        stdin: Path | None = None,
+        *,
+        module: str = "",
     ) -> Copy:
-        """Run `aegis` with these words. What it prints is appended to the files."""
+        """Run `aegis`, or a `module` of PROGRAMS, with these words. What it prints is appended to the files."""
         files = [str(stdin or os.devnull), str(out), str(err)]
-        pid = self.ask({"words": list(words), "environment": dict(environment), "files": files})
+        pid = self.ask({"words": list(words), "environment": dict(environment), "files": files, "module": module})
         assert pid is not None
         return Copy(self, pid)
 
@@ -125,7 +137,7 @@ def read_program() -> None:
     gc.freeze()
 
 
-def copy_on_demand() -> dict[str, list[str] | dict[str, str]]:
+def copy_on_demand() -> dict[str, Any]:
     """Answer questions for ever; in each copy, return what it is to be."""
     while line := sys.stdin.readline():
         asked = json.loads(line)
@@ -152,7 +164,17 @@ def become(words: list[str], environment: dict[str, str], files: list[str]) -> N
     sys.argv = ["aegis", *words]
 
 
+def run(module: str) -> None:
+    """Run `module` as the main program; launch_node.py where none is named."""
+    if not module:
+        sys.exit(launch_node.run())
+    for name in PROGRAMS:
+        del sys.modules[name]  # runpy warns of a program that is imported already
+    runpy.run_module(module, run_name="__main__")
+
+
 if __name__ == "__main__":
     read_program()
-    become(**copy_on_demand())
-    sys.exit(launch_node.run())
+    wanted = copy_on_demand()
+    become(wanted["words"], wanted["environment"], wanted["files"])
+    run(wanted["module"])

@@ -185,6 +185,8 @@ def run() -> int:
     """Make the changes, then run `aegis`; its exit code."""
     for change in filter(None, os.environ.get("AEGIS_TEST_NODE", "").split(",")):
         CHANGES[change]()
+    if segment_bytes := os.environ.get("TEST_SEGMENT_BYTES"):  # the fixture `small_segments`
+        directory.DirectoryStorage.open.__kwdefaults__["segment_bytes"] = int(segment_bytes)
     return main()
 
 

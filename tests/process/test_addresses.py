@@ -11,6 +11,8 @@ from aegis_replication.processes import LocalProcesses, free_ports
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 

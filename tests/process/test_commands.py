@@ -318,6 +318,7 @@ def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
 # --- the demo -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
     """With some of the records; `make demo` loads them all."""
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 10_000))

@@ -12,6 +12,8 @@ from aegis_replication.errors import ConfigError, Refused
 from aegis_replication.node import Node
 from aegis_replication.processes import free_ports
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 

@@ -3,9 +3,13 @@
 import asyncio
 import time
 
+import pytest
+
 from aegis_replication.client.client import connect
 from aegis_replication.errors import Unavailable
 from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status
+
+pytestmark = pytest.mark.usefixtures("small_segments")
 
 HUNG_SECONDS = 60.0
 

@@ -18,6 +18,8 @@ from aegis_replication.cli.options import Format
 from aegis_replication.cli.target import Target
 from aegis_replication.processes import NodeProcess
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 pytest.importorskip("h11", reason="the extra http is not installed")
 
 HUNG_SECONDS = 60.0

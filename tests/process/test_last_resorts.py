@@ -5,11 +5,14 @@ import json
 import shutil
 import subprocess
 
+import pytest
 from copies import ORIGINAL
 
 from aegis_replication.cli import endings
 from aegis_replication.client.client import connect
 from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status, free_ports
+
+pytestmark = pytest.mark.usefixtures("small_segments")
 
 KEYS = 200
 

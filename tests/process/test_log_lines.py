@@ -8,7 +8,11 @@ import subprocess
 import sys
 from collections import Counter
 
+import pytest
+
 from aegis_replication.client.client import connect
+
+pytestmark = pytest.mark.usefixtures("small_segments")
 
 HUNG_SECONDS = 60.0
 

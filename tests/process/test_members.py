@@ -18,6 +18,8 @@ from aegis_replication.processes import LocalProcesses, ask_status
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 SEED = 20261124
 

@@ -11,6 +11,8 @@ import pytest
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 PAUSES = 4
 STALENESS_SECONDS = 0.4

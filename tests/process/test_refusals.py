@@ -30,7 +30,7 @@ def start_node(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.fixture
-def single(tmp_path):
+def single(tmp_path, all_nodes_copied):
     """A cluster of one."""
     with LocalProcesses(tmp_path, count=1) as cluster:
         cluster.start()
@@ -64,6 +64,7 @@ def test_a_directory_of_another_cluster_or_node_is_refused(single, words, names)
     assert ran.stderr.count("\n") == 1
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
     with LocalProcesses(tmp_path, count=1) as cluster:
         cluster.start()

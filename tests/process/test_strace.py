@@ -21,6 +21,8 @@ from aegis_replication import wire
 from aegis_replication.processes import Connection
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 CONNECTIONS, WRITES = 4, 12
 CALLS = "openat,pwritev,pwritev2,pwrite64,fdatasync,fsync,recvfrom,recvmsg,read,sendto,sendmsg,write,writev"

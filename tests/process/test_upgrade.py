@@ -3,10 +3,14 @@
 import asyncio
 import time
 
+import pytest
+
 from aegis_replication.demo.copies import compare_copies
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status
+
+pytestmark = pytest.mark.usefixtures("small_segments")
 
 HUNG_SECONDS = 60.0
 SEED = 20261124

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from aegis_replication.bench.failover import FailoverBench, run_failover
 from aegis_replication.cli.main import main
 from aegis_replication.verify.plan import Fault
@@ -14,6 +16,7 @@ def say(line: str) -> None:
     print(line)
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_path):
     schedule = [
         Fault("partition", 0.5, 1.0, 0, 1, False, "halves"),
@@ -33,6 +36,7 @@ async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tm
     assert report.faults == {"kill": 2, "pause": 1, "partition": 2}
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_a_stall_is_told_with_its_fault_and_whether_a_majority_was_there(tmp_path):
     plan = VerifyPlan(seconds=4.0, faults=("kill",), seed=SEED, keys=3)
 
@@ -61,6 +65,7 @@ async def test_bad_disks_and_clocks_break_no_promise(tmp_path):
     assert report.faults == {"slow-link": 2, "slow-disk": 1, "full-disk": 1, "clock": 2}
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path):
     schedule = [
         Fault("wiped-disk", 0.5, 0.0, 0, 1, False),
@@ -79,6 +84,7 @@ async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path
     assert report.faults == {"kill": 2, "partition": 1, "wiped-disk": 1, "members": 3}
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path):
     plan = VerifyPlan(seconds=6.0, faults=("stalled-disk",), seed=SEED, keys=3)
 
@@ -106,6 +112,7 @@ async def test_floods_missing_files_bad_reads_and_drifting_clocks_break_no_promi
     assert report.faults == dict.fromkeys(plan.faults, 1)
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_writes_go_on_when_the_leaders_links_carry_nothing_any_more(tmp_path):
     figures = await run_failover(FailoverBench(rounds=1, how="blackhole", seed=SEED), tmp_path / "cluster", say)
 
@@ -114,6 +121,7 @@ async def test_writes_go_on_when_the_leaders_links_carry_nothing_any_more(tmp_pa
     assert figures["writes_acknowledged"] > 0
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 def test_what_a_run_recorded_can_be_judged_again(tmp_path, capfdbinary):
     path = tmp_path / "history.jsonl"
     words = ("verify", "--seconds", "2", "--faults", "pause", "--history", str(path), "--quiet", "-o", "json")
@@ -127,6 +135,7 @@ def test_what_a_run_recorded_can_be_judged_again(tmp_path, capfdbinary):
     assert [checked[key] for key in ("operations", "ok")] == [ran[key] for key in ("operations", "ok")]
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_no_money_is_lost_while_nodes_are_killed(tmp_path):
     schedule = [
         Fault("kill", 0.5, 0.5, 0, 1, True, "one"),
