@@ -42,9 +42,9 @@ class Counter(StateMachine):
 
 
 @asynccontextmanager
-async def three(cluster: str, **options: Any) -> AsyncIterator[list[RaftNode]]:
+async def three(cluster: str, *, stall_ms: int = 1000, **options: Any) -> AsyncIterator[list[RaftNode]]:
     """Nodes that go on leading through a stall: RaftNode proposes once, so that a new leader would end a test."""
-    calm = {"election_timeout": (1000, 1500), "heartbeat_interval": 20}
+    calm = {"election_timeout": (stall_ms, stall_ms + 500), "heartbeat_interval": 20}
     nodes = [
         RaftNode(RaftConfig(node_id=each, peers=[1, 2, 3], **calm), "memory", cluster=cluster, **options)
         for each in (1, 2, 3)
@@ -126,7 +126,7 @@ async def test_methods_of_a_users_machine_are_proposed_with_their_arguments() ->
 
 
 async def test_many_proposals_are_on_their_way_at_once() -> None:
-    async with three("many") as nodes:
+    async with three("many", stall_ms=4000) as nodes:  # all proposals begin in one turn of the event loop
         leader, _ = await led(nodes)
 
         totals = await asyncio.gather(*(leader.propose(Increment(b"n")) for _ in range(2000)))
