@@ -4,6 +4,7 @@ Each copy is a process of its own, with its own arguments, environment, files an
 is the process that is copied.
 """
 
+import atexit
 import gc
 import importlib
 import json
@@ -173,8 +174,24 @@ def run(module: str) -> None:
     runpy.run_module(module, run_name="__main__")
 
 
+def end_early(codes: list[int]) -> None:
+    """End a copy with its exit code, if it has one, before Python frees all modules: that costs more than a command."""
+    if codes:
+        gc.collect()
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(codes[0])
+
+
 if __name__ == "__main__":
+    exit_codes: list[int] = []
+    atexit.register(end_early, exit_codes)  # it runs once threads have ended, after the handlers that a copy adds
     read_program()
     wanted = copy_on_demand()
     become(wanted["words"], wanted["environment"], wanted["files"])
-    run(wanted["module"])
+    try:
+        run(wanted["module"])
+    except SystemExit as ending:
+        if isinstance(ending.code, int):
+            exit_codes.append(ending.code)
+        raise
