@@ -351,10 +351,7 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     code, _, talk = aegis("node", "remove", others[1])
     assert code == endings.CONFLICT
     assert f"{others[0]} gave no sign of life lately" in talk
-    for _ in range(5):  # a call whose time ends amid a question to the leader says only that it timed out
-        code, _, talk = aegis("node", "add", "n9=127.0.0.1:1", timeout="2")
-        if "n9 was added" in talk:
-            break
+    code, _, talk = aegis("node", "add", "n9=127.0.0.1:1", timeout="2")
     assert code == endings.OUTCOME_UNKNOWN
     assert "n9 was added, but" in talk
     code, _, talk = aegis("node", "promote", "n9")

@@ -26,7 +26,14 @@ from aegis_replication.consensus.changes import (
     Replace,
     SetAddress,
 )
-from aegis_replication.errors import ChangePending, DeadlineExceeded, InvalidArgument, Refused, UnknownMember
+from aegis_replication.errors import (
+    AegisError,
+    ChangePending,
+    DeadlineExceeded,
+    InvalidArgument,
+    Refused,
+    UnknownMember,
+)
 from aegis_replication.ids import NodeId, node_id
 from aegis_replication.transport.addresses import parse_address
 
@@ -205,8 +212,8 @@ class MembersClient:
     ) -> MemberList:
         """Wait until `node` has `role` and the change is over; return the members. `begun` is for errors."""
         loop = asyncio.get_running_loop()
+        members = decode_members(await self._administer(Members(), deadline))
         while True:
-            members = decode_members(await self._administer(Members(), deadline))
             row = members.find(node)
             if row is None:
                 raise UnknownMember(f"{node} was removed meanwhile")
@@ -229,6 +236,11 @@ class MembersClient:
                     "It goes on by itself: repeat the call to wait for it, or see `aegis status`"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
+            try:
+                members = decode_members(await self._administer(Members(), deadline))
+            except AegisError:
+                if loop.time() + PAUSE_SECONDS < deadline:  # else the last answer says how far the node is
+                    raise
 
 
 def _check_address(address: str, node: NodeId) -> None:
