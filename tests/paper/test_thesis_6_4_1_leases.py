@@ -127,7 +127,7 @@ def test_a_lease_ends_by_itself() -> None:
 def test_an_answer_to_an_earlier_round_renews_nothing() -> None:
     raft = leasing()
     first, first_ms = beat(raft), now_ms(raft)
-    raft.read(by_lease=False)
+    raft.read_by_round()
     settle(raft)
 
     raft.step("b", AppendReply(raft.term, first, raft.log.last_index))
@@ -219,7 +219,7 @@ def test_a_read_that_missed_its_lease_is_confirmed_by_a_round() -> None:
     raft = leasing()
     raft.step("b", AppendReply(raft.term, beat(raft), raft.log.last_index))
 
-    ticket = raft.read(by_lease=False)
+    ticket = raft.read_by_round()
     sent = only(settle(raft), AppendEntries)
 
     assert {message.round for message in sent} == {raft.current_role.contact.round}  # type: ignore[attr-defined]

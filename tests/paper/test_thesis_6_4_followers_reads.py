@@ -24,7 +24,7 @@ def following(**arguments: Any) -> CheckedRaft:
 def test_a_follower_asks_its_leader_once_for_all_reads_of_a_turn() -> None:
     raft = following()
 
-    raft.read(here=True)
+    raft.ask_leader()
     asked = [(target, message) for target, message in settle(raft) if isinstance(message, ReadIndex)]
 
     assert [target for target, _ in asked] == ["b"]
@@ -33,7 +33,7 @@ def test_a_follower_asks_its_leader_once_for_all_reads_of_a_turn() -> None:
 
 def test_a_follower_answers_at_the_entry_that_the_leader_named() -> None:
     raft = following()
-    ticket = raft.read(here=True)
+    ticket = raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
 
     raft.step("b", ReadIndexReply(2, question.number, 17))
@@ -68,7 +68,7 @@ def test_one_round_serves_the_leaders_own_reads_and_all_followers_questions() ->
 
 def test_an_answer_of_an_earlier_term_serves_nothing() -> None:
     raft = following()
-    raft.read(here=True)
+    raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
 
     raft.step("b", ReadIndexReply(1, question.number, 17))
@@ -79,12 +79,12 @@ def test_an_answer_of_an_earlier_term_serves_nothing() -> None:
 def test_an_answer_serves_only_what_was_asked_under_its_number() -> None:
     """(Late answers to a question sent twice once confirmed a newer read.)"""
     raft = following()
-    first = raft.read(here=True)
+    first = raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
     raft.step("b", ReadIndexReply(2, question.number, 17))
     assert raft.take_output().reads == [(first, 17)]
 
-    raft.read(here=True)
+    raft.ask_leader()
     settle(raft)
     raft.step("b", ReadIndexReply(2, question.number, 17))
 
@@ -97,7 +97,7 @@ def test_a_number_is_not_used_again_by_the_next_life_of_a_node() -> None:
 
     for seed in range(50):
         raft = following(seed=seed)
-        raft.read(here=True)
+        raft.ask_leader()
         numbers.update(message.number for message in only(settle(raft), ReadIndex))
 
     assert len(numbers) == 50
@@ -105,7 +105,7 @@ def test_a_number_is_not_used_again_by_the_next_life_of_a_node() -> None:
 
 def test_a_question_without_an_answer_is_asked_again_under_its_number() -> None:
     raft = following(heartbeat_interval=50)
-    raft.read(here=True)
+    raft.ask_leader()
     first = only(settle(raft), ReadIndex)
     raft.tick(101.0)
 
@@ -117,7 +117,7 @@ def test_a_question_without_an_answer_is_asked_again_under_its_number() -> None:
 def test_reads_that_lose_their_leader_are_named() -> None:
     """Whoever waits must be told to ask again."""
     raft = following()
-    ticket = raft.read(here=True)
+    ticket = raft.ask_leader()
     settle(raft)
 
     raft.step("c", append(3))
@@ -131,13 +131,13 @@ def test_a_follower_without_a_leader_takes_no_read() -> None:
     raft = replica(term=2)
 
     with pytest.raises(NotLeader, match="without a leader"):
-        raft.read(here=True)
+        raft.ask_leader()
 
 
 def test_a_leader_reads_for_itself() -> None:
     raft = replicating()
 
-    ticket = raft.read(here=True)
+    ticket = raft.ask_leader()
     round_ = only(settle(raft), AppendEntries)[0].round
     raft.step("b", AppendReply(raft.term, round_, raft.log.last_index))
 
@@ -160,7 +160,7 @@ def test_a_leader_in_a_minority_confirms_no_follower() -> None:
     for other in "cde":
         cluster.cut("a", other)
         cluster.cut("b", other)
-    cluster["b"].read(here=True)
+    cluster["b"].ask_leader()
 
     cluster.pass_time(2000)
 

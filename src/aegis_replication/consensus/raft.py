@@ -171,20 +171,31 @@ class Raft(ReplicaView):
         """
         self._leader_role().transfer(target)
 
-    def read(self, *, by_lease: bool = True, here: bool = False) -> int:
+    def read(self) -> int:
         """Take a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.
 
-        While this leader has a lease, the ticket is in `Output.leased_reads`, to be served before the lease ends. If it
-        wasn't, read again with by_lease=False. With here=True a follower takes the read too, and asks its leader which
-        entry to wait for. A leader that stops leading drops its reads, which the change of role says; a follower that
-        loses its leader names them in `Output.lost_reads`.
+        While this leader has a lease, the ticket is in `Output.leased_reads`, to be served before the lease ends. A
+        leader that stops leading drops its reads, which the change of role says.
         """
         self._ticket += 1
-        role = self._role
-        if here and isinstance(role, Follower) and self._state.leader is not None:
-            role.read(self._ticket)
-        else:
-            self._leader_role().contact.read(self._ticket, by_lease=by_lease)
+        self._leader_role().contact.read(self._ticket, by_lease=True)
+        return self._ticket
+
+    def read_by_round(self) -> int:
+        """Take a read that a majority confirms, whatever lease there is, and return its ticket. Raises NotLeader."""
+        self._ticket += 1
+        self._leader_role().contact.read(self._ticket, by_lease=False)
+        return self._ticket
+
+    def ask_leader(self) -> int:
+        """Take a read on any replica and return its ticket: a follower asks its leader which entry to wait for.
+
+        Raises NotLeader if no leader is known. A follower that loses its leader names its reads in `Output.lost_reads`.
+        """
+        if not isinstance(self._role, Follower) or self._state.leader is None:
+            return self.read()
+        self._ticket += 1
+        self._role.read(self._ticket)
         return self._ticket
 
     def _leader_role(self) -> Leader:

@@ -125,14 +125,14 @@ class Reads:
                 confirming[raft.read()] = queries
                 self._leader_only, self._any_replica = [], []
             if self._by_round:
-                confirming[raft.read(by_lease=False)] = self._by_round
+                confirming[raft.read_by_round()] = self._by_round
                 self._by_round = []
             return []
         lost, self._leader_only = self._leader_only, []
         for_leader, self._any_replica, self._by_round = self._any_replica + self._by_round, [], []
         if for_leader:
             try:
-                self._asked_leader[raft.read(here=True)] = for_leader
+                self._asked_leader[raft.ask_leader()] = for_leader
             except NotLeader:
                 lost += for_leader
         return self._forget(lost)
