@@ -124,8 +124,8 @@ async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> 
 def open_ports(node: Node) -> str:
     """Return the addresses at which a running node listens, for people."""
     listed = [f"clients {port.address}" for port in node.client_ports if isinstance(port, TcpClientPort)]
-    if isinstance(node.peers, TcpPeerTransport):
-        listed.append(f"peers {node.peers.address}")
+    if isinstance(node.peer_transport, TcpPeerTransport):
+        listed.append(f"peers {node.peer_transport.address}")
     return ", ".join(listed)
 
 
@@ -153,8 +153,8 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
         from aegis_replication.admin_http.port import HttpPort
     made = HttpPort(node.id, listen=listen, setting=setting)
     sources: list[Source] = [partial(node_figures, node), partial(http_figures, made)]
-    if isinstance(node.peers, TcpPeerTransport):
-        sources.append(partial(peer_figures, node.peers))
+    if isinstance(node.peer_transport, TcpPeerTransport):
+        sources.append(partial(peer_figures, node.peer_transport))
     sources.extend([partial(client_figures, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
     made.pages = pages(node, metrics_page(sources))
     return made

@@ -25,7 +25,7 @@ def node_figures(node: Node) -> Iterator[Figure]:
     if not node.has_started:
         return
     yield from _disk_figures(node)
-    connected = node.peers.connected()
+    connected = node.peer_transport.connected()
     for peer in sorted(node.engine.peers):
         yield Figure("aegis_peer_connected", peer in connected, (peer,))
     for group, replica in node.engine.replicas.items():

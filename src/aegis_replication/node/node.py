@@ -80,7 +80,7 @@ class Node:
         self.options = options
         self.id: NodeId = options.config.node_id
         self.storage = storage
-        self.peers = peers
+        self.peer_transport = peers
         self.client_ports = list(client_ports)
         self.news = News(self.id, joins=storage.identity.joins)
         self._machines = dict(machines)
@@ -146,7 +146,7 @@ class Node:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
         self._host = TurnHost(
             self.engine,
-            peers=self.peers,
+            peers=self.peer_transport,
             client_ports=self.client_ports,
             news=self.news,
             log_work=self._log_work,
@@ -159,7 +159,7 @@ class Node:
         self._phase = Phase.RUNNING
         try:
             self._host.set_peers(self.engine.peers)  # before the first handshake, which says what this node holds
-            await self.peers.start(self)
+            await self.peer_transport.start(self)
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
             self._schedule_turn()
@@ -202,7 +202,7 @@ class Node:
         self._timer.cancel()
         for client_port in self.client_ports:
             await client_port.stop()
-        await self.peers.stop()
+        await self.peer_transport.stop()
         await self._snapshot_work.stop()  # may wait for a disk that hangs
         self._log_work.close()
         self._backup_work.stop()
@@ -482,7 +482,7 @@ class Node:
             self.options,
             self.engine,
             self.storage,
-            self.peers,
+            self.peer_transport,
             loop=self._loop,
             uptime_seconds=now_seconds() - self._started_at,
             refused_by=self._refusals,
