@@ -261,8 +261,8 @@ def test_the_host_is_told_whom_to_speak_with_and_where(cluster: Engines):
 
     effects = engine.take_effects()
 
-    assert "10.0.0.2:7481" in effects.peers.values()
-    assert set(effects.peers) == set(cluster.names) - {leader}
+    assert "10.0.0.2:7481" in effects.peer_addresses.values()
+    assert set(effects.peer_addresses) == set(cluster.names) - {leader}
 
 
 def test_what_operators_send_is_read_back_as_it_was():

@@ -86,7 +86,7 @@ def test_what_a_node_says_of_its_address_is_newer_than_what_the_log_says() -> No
     raft.on_introduction("b", Introduction(peer_address="g:2"))
     raft.on_introduction("c", Introduction())
 
-    assert raft.peers == {"b": "g:2", "c": "h:3"}
+    assert raft.peer_addresses == {"b": "g:2", "c": "h:3"}
 
 
 def test_a_node_that_knows_no_later_configuration_is_a_stranger() -> None:

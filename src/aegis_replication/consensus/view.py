@@ -139,7 +139,7 @@ class ReplicaView:
         return self._state.introductions
 
     @property
-    def peers(self) -> dict[NodeId, str]:
+    def peer_addresses(self) -> dict[NodeId, str]:
         """The nodes that this replica speaks with, and their addresses, "" where that isn't known.
 
         They are the members of all configurations held, and guests. What a node says of its own address is newer than

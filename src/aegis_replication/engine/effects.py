@@ -107,7 +107,7 @@ class Effects(msgspec.Struct):
     configurations: list[ConfigurationChanged]
     news: list[NodeEvent]  # what else happened, for observers of this node
     leased: list[LeasedReplies]  # for ReplicationEngine.settle_leased, with a clock read after these effects came
-    peers: dict[NodeId, str] | None = None  # other nodes and their addresses ("": as at start); None: no change
+    peer_addresses: dict[NodeId, str] | None = None  # of all other nodes ("": as at start); None: no change
 
     def __bool__(self) -> bool:
         return bool(
@@ -119,7 +119,7 @@ class Effects(msgspec.Struct):
             or self.configurations
             or self.news
             or self.leased
-            or self.peers is not None
+            or self.peer_addresses is not None
         )
 
 

@@ -188,17 +188,17 @@ class ReplicationEngine:
     def _tell_peers(self, effects: Effects) -> None:
         """Tell the host who the peers are if they, or what this node says to them, have changed."""
         self.home.has_new_members = False
-        peers, introduction = self.peers, self.introduction
+        peers, introduction = self.peer_addresses, self.introduction
         # An introduction names the newest configuration, so that peers that were away learn of it.
         if (peers, introduction) != self._told:
-            self._told, effects.peers = (peers, introduction), peers
+            self._told, effects.peer_addresses = (peers, introduction), peers
             for gone in self.addresses.keys() - peers.keys():
                 del self.addresses[gone]
 
     @property
-    def peers(self) -> dict[NodeId, str]:
+    def peer_addresses(self) -> dict[NodeId, str]:
         """The nodes that this one speaks with, and their addresses; "" where that isn't known."""
-        return self.home.raft.peers
+        return self.home.raft.peer_addresses
 
     @property
     def has_more(self) -> bool:

@@ -98,8 +98,8 @@ class Turn:
             if effects.leased:
                 engine.settle_leased(effects, host.now_ms())
             host.send_messages(effects)
-            if effects.peers is not None:
-                host.set_peers(effects.peers)
+            if effects.peer_addresses is not None:
+                host.set_peers(effects.peer_addresses)
             if effects.changes or effects.configurations or effects.news:
                 host.tell(effects)
             if effects.replies:

@@ -26,7 +26,7 @@ def node_figures(node: Node) -> Iterator[Figure]:
         return
     yield from _disk_figures(node)
     connected = node.peer_transport.connected()
-    for peer in sorted(node.engine.peers):
+    for peer in sorted(node.engine.peer_addresses):
         yield Figure("aegis_peer_connected", peer in connected, (peer,))
     for group, replica in node.engine.replicas.items():
         labels = (str(group),)

@@ -158,7 +158,9 @@ class Node:
         self._started_at = now_seconds()
         self._phase = Phase.RUNNING
         try:
-            self._host.set_peers(self.engine.peers)  # before the first handshake, which says what this node holds
+            self._host.set_peers(
+                self.engine.peer_addresses
+            )  # before the first handshake, which says what this node holds
             await self.peer_transport.start(self)
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
