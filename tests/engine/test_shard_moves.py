@@ -49,8 +49,8 @@ def test_only_home_says_who_belongs(cluster):
     newest = engine.home.raft.configurations.newest
 
     assert cluster.raft("n1").configurations.newest > newest == engine.introduction.configuration
-    assert engine.peer_refusal("n5", cluster.engines["n5"].introduction) == ""
-    assert "not a member" in engine.peer_refusal("n9", Introduction(9, configuration=newest, is_sharded=True))
+    assert engine.peer_refusal("n5", cluster.engines["n5"].introduction) is None
+    assert "not a member" in engine.peer_refusal("n9", Introduction(9, configuration=newest, is_sharded=True)).reason
 
 
 def test_nothing_is_founded_by_an_old_catalog(cluster):

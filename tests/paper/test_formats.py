@@ -178,9 +178,9 @@ def test_a_peer_that_can_not_read_the_format_is_not_spoken_with() -> None:
     raft = replica(entries=[entry(1, 1, newer(), kind=CONFIGURATION, count=0)])
     refusal = raft.configurations.member_refusal
 
-    assert "b knows formats up to 1, this group writes format 2" in refusal("b", OLD)
-    assert "up to 1" in refusal("b", Introduction(configuration=EntryId(9, 99))), "whatever else it knows"
-    assert refusal("b", NEW) == ""
+    assert "b knows formats up to 1, this group writes format 2" in refusal("b", OLD).reason
+    assert "up to 1" in refusal("b", Introduction(configuration=EntryId(9, 99))).reason, "whatever else it knows"
+    assert refusal("b", NEW) is None
 
 
 def test_what_a_node_can_not_read_it_does_not_take_from_its_leader() -> None:

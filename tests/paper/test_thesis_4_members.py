@@ -96,7 +96,7 @@ def test_a_node_that_knows_no_later_configuration_is_a_stranger() -> None:
     raft.on_introduction("y", Introduction(configuration=EntryId(1, 1)))
 
     assert told(raft, "y", append(3, (2, 2), [3])) == []
-    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 1)))
+    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 1))).reason
 
 
 def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> None:
@@ -104,8 +104,8 @@ def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> Non
     payloads = [make_configuration("abc", learners=learners).encode() for learners in ("", "z")]
     raft = replica(entries=[entry(2, n, payload, kind=CONFIGURATION, count=0) for n, payload in enumerate(payloads, 1)])
 
-    assert raft.configurations.member_refusal("y", Introduction(configuration=EntryId(3, 1))) == ""
-    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 9)))
+    assert raft.configurations.member_refusal("y", Introduction(configuration=EntryId(3, 1))) is None
+    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 9))).reason
 
 
 def test_a_guest_is_a_stranger_again_once_its_configuration_is_here() -> None:
@@ -125,9 +125,9 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
     raft = replica(entries=[entry(1, 1, payload, kind=CONFIGURATION, count=0)])
     refusal = raft.configurations.member_refusal
 
-    assert refusal("b", Introduction(7)) == ""
-    assert "forgotten its votes" in refusal("b", Introduction(8))
-    assert refusal("b", Introduction(8, configuration=EntryId(1, 9))) == "", "added anew, as we have not heard yet"
+    assert refusal("b", Introduction(7)) is None
+    assert "forgotten its votes" in refusal("b", Introduction(8)).reason
+    assert refusal("b", Introduction(8, configuration=EntryId(1, 9))) is None, "added anew, as we have not heard yet"
 
 
 # --- what members say of themselves ---------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.consensus.introduction import Cause, Introduction, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.ids import LogIndex, NodeId, Term
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
@@ -171,8 +171,8 @@ class ConfigurationStack:
         known = having[-1].incarnations.get(node) if having else None
         return known == incarnation if known else self.index > 1 and bool(having)
 
-    def member_refusal(self, node: NodeId, introduction: Introduction) -> str:
-        """Return why the members of this group refuse `node`, which says `introduction` of itself; "" if they don't.
+    def member_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return why the members of this group refuse `node`, which says `introduction` of itself, or None.
 
         Whoever has a later configuration is listened to, also if it isn't a member here or is known with another
         directory: so a replica that was away while others came, went or were added anew finds back. Later is what
@@ -181,23 +181,28 @@ class ConfigurationStack:
         refused in any case.
         """
         if introduction.format_highest < self.current.format:
-            return (
+            return PeerRefusal(
+                Cause.FORMAT,
                 f"{node} knows formats up to {introduction.format_highest}, this group writes format "
-                f"{self.current.format}: start {node} with a program that knows it, and without a lower format_highest"
+                f"{self.current.format}: start {node} with a program that knows it, and without a lower format_highest",
             )
         if introduction.configuration > self.newest:
-            return ""
+            return None
         known, incarnation = self.current.incarnations.get(node), introduction.incarnation
         if known is not None and incarnation != known:
-            return (
+            return PeerRefusal(
+                Cause.DIRECTORY,
                 f"{node} is known with data directory {known:016x}, this one is {incarnation:016x}: a directory made "
                 f"anew has forgotten its votes. Remove {node} and add it again (aegis node remove {node}), or give "
-                "the new node another name"
+                "the new node another name",
             )
         if self.members and node not in self.members:
             named = ", ".join(sorted(self.members))
-            return f"{node} is not a member ({named}): check the peers on both nodes; if it was removed, stop it"
-        return ""
+            return PeerRefusal(
+                Cause.STRANGER,
+                f"{node} is not a member ({named}): check the peers on both nodes; if it was removed, stop it",
+            )
+        return None
 
     def __len__(self) -> int:
         """How many configurations are held."""

@@ -1,4 +1,6 @@
-"""What a node says of itself when it connects."""
+"""What a node says of itself when it connects, and why another node may refuse it."""
+
+from enum import Enum, auto
 
 import msgspec
 
@@ -24,3 +26,20 @@ class Introduction(msgspec.Struct, frozen=True, gc=False):
     client_address: str = ""  # where its clients connect; "": nowhere
     is_sharded: bool = False  # whether its cluster has a catalog and shards
     sharding: str = ""  # the settings with which it would found shards, see Sharding.describe; "": none
+
+
+class Cause(Enum):
+    """What a node holds against a peer."""
+
+    FORMAT = auto()  # its program can't read what the group writes
+    DIRECTORY = auto()  # it is known with another data directory
+    STRANGER = auto()  # it is no member
+    ORIGIN = auto()  # its data is from another cluster
+    SHARDING = auto()  # its settings for shards are other ones
+
+
+class PeerRefusal(msgspec.Struct, frozen=True, gc=False):
+    """Why a peer gets no connection."""
+
+    cause: Cause  # for decisions
+    reason: str  # for people: what is wrong, and what to do

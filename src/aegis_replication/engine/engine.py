@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.consensus.founding import PATIENCE, Founding
-from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.consensus.introduction import Cause, Introduction, PeerRefusal
 from aegis_replication.consensus.recovery import is_unused
 from aegis_replication.engine.effects import Effects, no_effects
 from aegis_replication.engine.events import (
@@ -205,37 +205,39 @@ class ReplicationEngine:
         """Whether there is work for another turn at once, although no event comes."""
         return bool(self._dirty)
 
-    def peer_refusal(self, node: NodeId, introduction: Introduction) -> str:
-        """Return why this node refuses `node`, by its data or by the members of its home group; "" if it doesn't.
+    def peer_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return why this node refuses `node`, by its data or by the members of its home group; None if it doesn't.
 
         Asked at every handshake, before anything else is taken from `node`.
         """
-        if reason := self._sharding_refusal(node, introduction):
-            return reason
+        if refusal := self._sharding_refusal(node, introduction):
+            return refusal
         if introduction.origin and self.origin and introduction.origin != self.origin:
             # Equal terms and indexes would be taken for equal entries.
-            return (
+            return PeerRefusal(
+                Cause.ORIGIN,
                 f"the data of {node} and of {self.node} are from two clusters that were begun apart, or {node} is from "
                 "before a recovery. See which of them holds what you need (`aegis kv list` at each), copy the directory"
-                " of the other, and start that one with an empty directory"
+                " of the other, and start that one with an empty directory",
             )
         return self.home.raft.configurations.member_refusal(node, introduction)
 
-    def _sharding_refusal(self, node: NodeId, introduction: Introduction) -> str:
-        """Return how `node` and this one disagree about shards; "" if they don't. Later the catalog decides."""
+    def _sharding_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
         own = self._own_introduction
         is_founding = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
         if own.is_sharded == introduction.is_sharded and not (is_founding and own.sharding != introduction.sharding):
-            return ""
+            return None
         theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (introduction, own))
-        return (
+        return PeerRefusal(
+            Cause.SHARDING,
             f"{node} and {self.node} disagree about [sharding]: {node} has {theirs}; {self.node} has {mine}. Correct "
-            "the settings of the node that is wrong, and start it with an empty directory"
+            "the settings of the node that is wrong, and start it with an empty directory",
         )
 
-    def note_refusal(self, node: NodeId, reason: str) -> None:
+    def note_refusal(self, node: NodeId, refusal: PeerRefusal | None) -> None:
         """Remember for operators what `peer_refusal` has answered about `node`."""
-        self.home.administration.note_refusal(node, reason)
+        self.home.administration.note_refusal(node, refusal.reason if refusal else "")
 
     @property
     def introduction(self) -> Introduction:
@@ -318,12 +320,13 @@ class ReplicationEngine:
 
     def _on_peer_refused(self, event: PeerRefused) -> None:
         """Note who refuses this node, and whether this node refuses that peer too."""
+        refusal = self.peer_refusal(event.peer, event.introduction)
         if self.founding is not None:
             self.founding.note_log(event.peer, event.introduction.has_log)
             # Other settings say nothing about this node's directory.
-            self.founding.is_refused |= not self._sharding_refusal(event.peer, event.introduction)
+            self.founding.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
         # Where the two refuse each other, operators see this node's reason.
-        self.note_refusal(event.peer, self.peer_refusal(event.peer, event.introduction))
+        self.note_refusal(event.peer, refusal)
         for replica in self.replicas.values():
             replica.raft.on_refused()
 

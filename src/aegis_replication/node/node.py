@@ -292,9 +292,9 @@ class Node:
 
     def judge_peer(self, hello: wire.Hello) -> str:
         """Return why the sender of `hello` gets no connection, or "". The answer is kept for operators."""
-        reason = self.engine.peer_refusal(hello.node, wire.read_introduction(hello))
-        self.engine.note_refusal(hello.node, reason)
-        return reason
+        refusal = self.engine.peer_refusal(hello.node, wire.read_introduction(hello))
+        self.engine.note_refusal(hello.node, refusal)
+        return refusal.reason if refusal else ""
 
     def on_peer_refused(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` refuses connections with this node."""

@@ -248,9 +248,9 @@ class Host:
         """Return why this node refuses a connection with `other`. "" if it doesn't, or if it isn't up."""
         if not self.is_up:
             return ""
-        reason = self.engine.peer_refusal(other.node, other.introduction)
-        self.engine.note_refusal(other.node, reason)
-        return reason
+        refusal = self.engine.peer_refusal(other.node, other.introduction)
+        self.engine.note_refusal(other.node, refusal)
+        return refusal.reason if refusal else ""
 
     def connect_with(self, other: "Host") -> None:
         """Note a new connection with the current process of `other`."""

@@ -115,16 +115,15 @@ def _stay(take_step: Any, leader: Leader) -> Transition | None:
 # --- disks made anew ------------------------------------------------------------------------------------------------
 
 
-def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: Introduction) -> str:
-    return ""
+def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: Introduction) -> None:
+    return None
 
 
 # --- data of another cluster ----------------------------------------------------------------------------------------
 
 
-def _take_any_origin(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: Introduction) -> str:
-    told: str = peer_refusal(engine, node, msgspec.structs.replace(introduction, origin=0))
-    return told
+def _take_any_origin(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: Introduction) -> Any:
+    return peer_refusal(engine, node, msgspec.structs.replace(introduction, origin=0))
 
 
 def _without_origin(
