@@ -25,6 +25,9 @@ Term: TypeAlias = int
 LogIndex: TypeAlias = int
 """The position of an entry in a group's log. The first entry is 1; 0 is "before everything"."""
 
+ConnectionNumber: TypeAlias = int
+"""Names the connection of a client within one node. Only the host knows which port it belongs to."""
+
 SessionId: TypeAlias = bytes
 """16 random bytes that name a client's session, or none (b"") for a command that must not be retried."""
 

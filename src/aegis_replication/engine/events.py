@@ -6,7 +6,7 @@ from typing import TypeAlias
 import msgspec
 
 from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import ConnectionNumber, GroupId, NodeId
 from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.wire import PeerMessage
 
@@ -29,7 +29,7 @@ class Received(msgspec.Struct, frozen=True):
 class Requested(msgspec.Struct, frozen=True, gc=False):
     """A client's request came. The reply goes to `connection`, and names `number`."""
 
-    connection: int
+    connection: ConnectionNumber
     number: int  # which the client gave the request
     kind: int  # one of wire.REQUEST_KINDS
     group: GroupId

@@ -7,12 +7,13 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded
+from aegis_replication.ids import ConnectionNumber
 from aegis_replication.state_machine.base import Failure
 
-Caller: TypeAlias = tuple[int, int]
+Caller: TypeAlias = tuple[ConnectionNumber, int]
 """Who waits for a reply: the number of a client's connection, and the number that the client gave its request."""
 
-Reply: TypeAlias = tuple[int, bytes]
+Reply: TypeAlias = tuple[ConnectionNumber, bytes]
 """A packet for a client, behind the number of the connection that it goes to."""
 
 _encode = msgspec.msgpack.Encoder().encode

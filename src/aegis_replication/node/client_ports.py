@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from aegis_replication import wire
+from aegis_replication.ids import ConnectionNumber
 from aegis_replication.transport.base import ClientPort
 
 
 class RequestTaker(Protocol):
     """A node, as far as its ports for clients are concerned."""
 
-    def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
+    def on_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> None:
         """Take the requests that one read has brought from a client."""
 
 
@@ -34,14 +35,14 @@ class PortHandler:
         """Do nothing: the port drops the replies to a client that has gone."""
 
 
-def reply_all(client_ports: Sequence[ClientPort], replies: Sequence[tuple[int, bytes]]) -> None:
+def reply_all(client_ports: Sequence[ClientPort], replies: Sequence[tuple[ConnectionNumber, bytes]]) -> None:
     """Send each (connection, packet) to its client, with one write to each connection."""
     count = len(client_ports)
     if len(replies) == 1:
         connection, packet = replies[0]
         client_ports[connection % count].reply(connection // count, packet)
         return
-    joined: dict[int, list[bytes]] = {}
+    joined: dict[ConnectionNumber, list[bytes]] = {}
     for connection, packet in replies:
         if connection in joined:
             joined[connection].append(packet)

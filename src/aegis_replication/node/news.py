@@ -18,11 +18,22 @@ log = logging.getLogger("aegis.node")
 class News:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
-    # fmt: off
-    __slots__ = ("_leaders", "_members", "_node", "_without_members", "all_elections", "elections", "leader_changes",
-                 "loop_lag", "observers", "requests", "snapshot_durations", "snapshot_failures", "streams",
-                 "written_bytes")
-    # fmt: on
+    __slots__ = (
+        "_leaders",
+        "_members",
+        "_node",
+        "_without_members",
+        "all_elections",
+        "elections",
+        "leader_changes",
+        "loop_lag",
+        "observers",
+        "requests",
+        "snapshot_durations",
+        "snapshot_failures",
+        "streams",
+        "written_bytes",
+    )
 
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
         """`joins` says that the node's directory was made for a node that joins a cluster, not for a founder."""
