@@ -60,7 +60,7 @@ def _is_refused(hosts: Hosts, leader: Raft) -> bool:
 
     None does if all peers that it knows were removed too, or are down.
     """
-    return any(hosts[peer].judge_peer(hosts[leader.node]) for peer in leader.peers)
+    return any(hosts[peer].judge_peer(hosts[leader.node]) for peer in leader.peer_addresses)
 
 
 def describe_hosts(hosts: Hosts, within_ms: float) -> str:
