@@ -10,6 +10,7 @@ from random import Random
 import pytest
 from copies import ORIGINAL
 
+from aegis_replication.assembly import open_storage
 from aegis_replication.cli import endings
 from aegis_replication.client.client import connect
 from aegis_replication.demo.copies import compare_copies
@@ -251,22 +252,23 @@ def test_a_joining_node_waits_for_a_cluster_of_its_name(cluster_of):
     until("it is refused", lambda: "not a member yet" in log_of(cluster, "n4"))
 
     assert "you belong to 'another'" in log_of(cluster, "n4")
-    assert group_of(cluster, "n4")["membership"] == "waiting"
+    assert not stranger.directory.exists()
     assert sorted(roles(cluster)) == ["n1", "n2", "n3"]
+
+
+def start_as_interrupted_joiner(node):
+    """Start a node without --join and --peers, on the directory of a joiner that ended before it was added."""
+    open_storage(node.directory, "tests", node.node, joins=True).close()
+    node.join, node.peers = "", {}
+    node.start()
 
 
 def test_a_joining_node_that_was_interrupted_begins_no_cluster_of_its_own(cluster_of):
     cluster = cluster_of()
     node = cluster.add("n4")
-    node.join = "127.0.0.1:1"
-    node.start()
-    until("it asks", lambda: "not a member yet" in log_of(cluster, "n4"))
-    node.kill()
-    node.join = ""  # started again without --join, and without peers
-    node.peers = {}
-    node.start()
+    start_as_interrupted_joiner(node)
 
-    until("it runs again", lambda: log_of(cluster, "n4").count("is ready") == 2)
+    until("it runs again", lambda: "is ready" in log_of(cluster, "n4"))
 
     assert group_of(cluster, "n4")["membership"] == "waiting"
     assert group_of(cluster, "n4")["role"] == "follower"
@@ -321,12 +323,8 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
 def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     """It can't take part, so there is nothing to wait for; here it is one that was interrupted while it joined."""
     new = aegis.cluster.add("n4")
-    new.join, new.environment["AEGIS_RAFT__FORMAT_HIGHEST"] = "127.0.0.1:1", "1"
-    new.start()
-    until("it asks", lambda: "not a member yet" in log_of(aegis.cluster, "n4"))
-    new.kill()
-    new.join, new.peers = "", {}
-    new.start()
+    new.environment["AEGIS_RAFT__FORMAT_HIGHEST"] = "1"
+    start_as_interrupted_joiner(new)
 
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")

@@ -68,6 +68,7 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     await node.stop()
 
     assert (node.options.introduction.is_sharded, node.options.introduction.sharding) == (True, "")
+    assert node.storage.identity.joins
     assert checks["shards"] == "knows no shards yet"
 
 

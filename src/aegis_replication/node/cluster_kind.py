@@ -34,5 +34,5 @@ async def ask_if_sharded(node: NodeId, cluster: str, addresses: Sequence[str]) -
                 return connection.hello.is_sharded
         if errors != logged:
             logged = errors
-            log.warning("node=%s: waits for the cluster that it is to join, asking again: %s", node, "; ".join(errors))
+            log.warning("node=%s: not a member yet, waits for the cluster to answer: %s", node, "; ".join(errors))
         await asyncio.sleep(_PAUSE_SECONDS)
