@@ -22,6 +22,7 @@ from aegis_replication.demo.check import Proof, prove
 from aegis_replication.demo.cluster import can_serve_http, demo_cluster, is_empty
 from aegis_replication.demo.control import ask_running
 from aegis_replication.demo.playground import Playground
+from aegis_replication.demo.shard_check import NodeChanges, ShardFigures
 from aegis_replication.errors import ConfigError
 from aegis_replication.processes import LocalProcesses
 from aegis_replication.storage.files import RealFiles
@@ -34,6 +35,9 @@ app = App(
         "aegis demo start n1",
         "aegis demo --check         # the proof; exit code 0 only if nothing was lost",
         "aegis demo --check -o json",
+        "aegis demo --shards 16",
+        "aegis demo --shards 16 --add 1 --check",
+        "aegis demo --nodes 5 --shards 16 --lose n2 --check",
     ),
 )
 
@@ -47,6 +51,9 @@ def demo(
     *,
     check: Annotated[bool, Parameter(negative=())] = False,
     nodes: Annotated[int, Parameter(name=["--nodes", "-n"])] = 3,
+    shards: int | None = None,
+    add: int = 0,
+    lose: str | None = None,
     data: Path | None = None,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     format: Format = FORMAT,
@@ -63,6 +70,12 @@ def demo(
         Run the proof and end.
     nodes
         How many nodes.
+    shards
+        Spread the keys over this many shards.
+    add
+        With --shards and --check: so many nodes join under load, and get their share.
+    lose
+        With --shards and --check: this node is killed for good, and its replicas are made anew.
     data
         Where the nodes' directories are made, and kept; else a temporary directory that is removed afterwards.
     loop
@@ -72,11 +85,18 @@ def demo(
         raise ConfigError(f"--data {data}: the proof starts from nothing: give a new or empty directory")
     if check and nodes < 3:
         raise ConfigError(f"--nodes {nodes}: losing the leader needs others that take over: give 3 or more")
+    changes = NodeChanges(add, lose)
+    if changes != NodeChanges() and (shards is None or not check):
+        raise ConfigError("--add and --lose belong to the proof of a sharded cluster: give --shards 16 --check too")
+    changes.check(nodes)
     http = can_serve_http() and not check
-    with _directory(data) as directory, demo_cluster(directory, nodes=nodes, loop=loop, http=http) as cluster:
+    with (
+        _directory(data) as directory,
+        demo_cluster(directory, nodes=nodes, shards=shards, loop=loop, http=http) as cluster,
+    ):
         if check:
             with progress() as shown:
-                proof = run(prove(cluster, shown), "auto")
+                proof = run(prove(cluster, shown, changes), "auto")
             _print_proof(proof, format.output)
             return endings.OK if proof.holds else endings.ERROR
         playground = Playground(
@@ -152,6 +172,8 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     where = "" if first == DEFAULT_ENDPOINTS else f"export AEGIS_ENDPOINTS={cluster.endpoints}; "
     say(f"  shell    {where}aegis kv put hello world && aegis kv get hello")
     say("           aegis status")
+    if cluster.sharding:
+        say("  shards   aegis shard map      (and aegis shard lookup hello, aegis node drain n1)")
     if http_addresses:
         say(f"  probes   curl -s http://{http_addresses[0]}/readyz      (and /livez, /metrics, /v1/status)")
     say(f'  python   async with aegis.connect("aegis://{cluster.endpoints}") as db: await db.get("hello")')
@@ -164,7 +186,7 @@ def _removes(cluster: LocalProcesses) -> str:
 
 def _print_proof(proof: Proof, output: str) -> None:
     if output != "table":
-        (print_json if output == "json" else _print_line)(msgspec.to_builtins(proof))
+        (print_json if output == "json" else _print_line)(proof.report())
         return
     print_record(
         {
@@ -173,6 +195,7 @@ def _print_proof(proof: Proof, output: str) -> None:
             "lost": proof.lost,
             "lost after restart": proof.lost_after_restart,
             "replicas equal": proof.replicas_equal,
+            **(_shard_lines(proof.sharded) if proof.sharded else {}),
             "writes stalled for": f"{proof.write_stall_ms:,.0f} ms",
             "who led when": ", ".join(
                 f"{each.node} from {each.at_s:.1f} s (term {each.term})" for each in proof.leaders
@@ -193,6 +216,11 @@ def _print_proof(proof: Proof, output: str) -> None:
         say("FAILED: " + "; ".join(_failures(proof)))
 
 
+def _shard_lines(figures: ShardFigures) -> dict[str, Any]:
+    """Return the figures that were measured on shards."""
+    return {name: value for name, value in msgspec.structs.asdict(figures).items() if value is not None}
+
+
 def _print_line(value: Any) -> None:
     print_json(value, indent=0)
 
@@ -204,3 +232,5 @@ def _failures(proof: Proof) -> Iterator[str]:
         yield f"{proof.lost:,} acknowledged records were lost, {proof.lost_after_restart:,} after the restart"
     if not proof.replicas_equal:
         yield "the copies differ"
+    if proof.sharded and proof.sharded.under_replicated:
+        yield f"{proof.sharded.under_replicated} shards have too few copies"

@@ -6,31 +6,40 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from aegis_replication.errors import ConfigError, InvalidArgument
-from aegis_replication.processes import LocalProcesses
+from aegis_replication.processes import LocalProcesses, local_sharding
 
 FIRST_PORT = 7480
 _STEP = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probes two
 _HTTP = 2
 _BLOCK = 100
 _PORTS_FILE = "ports.json"
+_SHARDS_FILE = "shards"  # holds their number; a demo without shards has no such file
+_SHARDED_NODES_MAX = 9
 
 
-def demo_cluster(directory: Path, *, nodes: int, loop: str = "auto", http: bool = False) -> LocalProcesses:
+def demo_cluster(
+    directory: Path, *, nodes: int, shards: int | None = None, loop: str = "auto", http: bool = False
+) -> LocalProcesses:
     """The processes of a demo, not started; a directory that held one before gives it its ports again.
 
     With `http` each has a port for probes, too.
 
     Raises ConfigError when those are in use, or the directory holds something else.
     """
-    if nodes not in (1, 3, 5, 7):
+    sharding = local_sharding(shards, nodes)
+    if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
+        raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
+    if not sharding and nodes not in (1, 3, 5, 7):
         raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even node more adds no safety")
     ports = _remembered_ports(directory, nodes) or _choose_ports(nodes)
     directory.mkdir(parents=True, exist_ok=True)
+    _remember_shards(directory, shards)
     (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
     return LocalProcesses(
         directory,
         count=nodes,
         ports=ports,
+        sharding=sharding,
         http_ports=[port + _HTTP for port in ports[::2]] if http else (),
         options=("--loop", loop, "--cluster", "demo"),
     )
@@ -44,6 +53,17 @@ def can_serve_http() -> bool:
 def is_empty(directory: Path) -> bool:
     """Is nothing there yet?"""
     return not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
+
+
+def _remember_shards(directory: Path, shards: int | None) -> None:
+    """Note the number of shards in a new demo's directory. Raises ConfigError if an old one has another."""
+    path = directory / _SHARDS_FILE
+    if shards and is_empty(directory):
+        path.write_text(f"{shards}\n")
+    held = path.read_text().strip() if path.exists() else ""
+    if held != str(shards or ""):
+        cure = f"give --shards {held}" if held else "leave --shards out"
+        raise ConfigError(f"--data {directory} holds a demo with {held or 'no'} shards: {cure}")
 
 
 def _remembered_ports(directory: Path, nodes: int) -> list[int]:

@@ -1,6 +1,6 @@
 """Are the copies equal? Rebuilds each stopped node's state from its directory with the production code."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -9,6 +9,7 @@ import msgspec
 from aegis_replication.errors import StorageError
 from aegis_replication.ids import DATA_GROUP, GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING, HardState, Kind, RecoveredGroup
+from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Storage
@@ -33,15 +34,30 @@ def compare_copies(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_
 
     Raises StorageError for a directory that can't be read or is in use.
     """
+    return compare_groups(directories, {group: directories.keys()})[group]
+
+
+def compare_groups(
+    directories: Mapping[NodeId, Path], holders: Mapping[GroupId, Collection[NodeId]]
+) -> dict[GroupId, Copies]:
+    """Compare as `compare_copies` does, each group on the nodes that should hold it."""
     with ExitStack() as stack:
         stores: dict[NodeId, DirectoryStorage] = {}
         for node, path in sorted(directories.items()):
             stores[node] = DirectoryStorage.open(path)
             stack.callback(stores[node].close)
-        logs = {node: store.recover().get(group, _EMPTY) for node, store in stores.items()}
-        index, holders = _majority(logs)
-        reached = {node: index if node in holders else _agreed(log, index, logs, holders) for node, log in logs.items()}
-        digests = {node: _digest(stores[node], logs[node], group, reached[node]) for node in logs}
+        found = {node: store.recover() for node, store in stores.items()}
+        return {
+            group: _compare(stores, {node: found[node].get(group, _EMPTY) for node in sorted(nodes)}, group)
+            for group, nodes in holders.items()
+        }
+
+
+def _compare(stores: Mapping[NodeId, Storage], logs: Mapping[NodeId, RecoveredGroup], group: GroupId) -> Copies:
+    """Return the digests of one group's copies, at the last entry that a majority has."""
+    index, holders = _majority(logs)
+    reached = {node: index if node in holders else _agreed(log, index, logs, holders) for node, log in logs.items()}
+    digests = {node: _digest(stores[node], logs[node], group, reached[node]) for node in logs}
     return Copies(index, reached, digests)
 
 
@@ -85,7 +101,7 @@ def _term_at(log: RecoveredGroup, index: LogIndex) -> Term:
 
 
 def _digest(store: Storage, log: RecoveredGroup, group: GroupId, index: LogIndex) -> str:
-    machine = SessionMachine(KeyValueMachine())
+    machine = SessionMachine(KeyValueMachine()) if group == DATA_GROUP else shard_machine()
     applied = 0
     if log.snapshot is not None:
         if log.snapshot.index > index:

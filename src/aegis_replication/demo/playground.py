@@ -51,6 +51,8 @@ class Playground:
             began = time.monotonic()
             await asyncio.to_thread(self._cluster.start)
             await asyncio.to_thread(self._cluster.wait_leader)
+            if self._cluster.sharding:
+                await asyncio.to_thread(self._cluster.wait_at_rest)
             await asyncio.to_thread(self._watch.look)
             first = self._watch.leaders[-1]
             self._on_ready(first.node, first.term, time.monotonic() - began)
@@ -86,7 +88,8 @@ class Playground:
         self._tell(f"{node.node} killed (SIGKILL)")
         alive = sum(each.is_running for each in self._cluster.nodes.values())
         if 2 * alive <= len(self._cluster.nodes):
-            self._tell(f"{alive} of {len(self._cluster.nodes)} nodes left: no majority, so reads and writes wait")
+            effect = "nothing moves, and shards without one wait" if self._cluster.sharding else "reads and writes wait"
+            self._tell(f"{alive} of {len(self._cluster.nodes)} nodes left: no majority, so {effect}")
         return f"killed {node.node}; start it again with  aegis demo start {node.node}"
 
     async def _start(self, node: NodeProcess) -> str:

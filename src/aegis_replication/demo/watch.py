@@ -69,7 +69,7 @@ class Watch:
         answers = self._cluster.status()
         leading: list[tuple[int, NodeId]] = []
         for name, answer in answers.items():
-            process = processes[name]
+            process = processes.get(name)  # a node may have been added meanwhile
             if answer is None or process is None:
                 continue
             self.statuses[name, process.pid] = answer
