@@ -46,6 +46,8 @@ COMMANDS_WITH_EXAMPLES = [
     ["import"],
     ["export"],
     ["node", "start"],
+    ["node", "decommission"],
+    ["shard", "move"],
     ["demo"],
     ["demo", "kill"],
     ["demo", "start"],
@@ -145,6 +147,12 @@ def test_version_names_the_formats_it_speaks(aegis):
         (["demo", "--nodes", "4"], "--nodes 4"),
         (["demo", "--check", "--nodes", "1"], "--nodes 1"),
         (["demo", "--check", "--loop", "trio"], '"trio"'),
+        (["bench", "kv", "--shards", "0"], "give 1 to 256"),
+        (["demo", "--check", "--add", "1"], "--shards 16"),
+        (["demo", "--check", "--shards", "4", "--lose", "n2"], "--nodes 5"),
+        (["demo", "--check", "--shards", "4", "--lose", "n9"], "n1 to n3"),
+        (["shard", "lookup"], "no key is named"),
+        (["shard", "policy", "--replace-after", "300"], "with its unit"),
         (["bench", "kv", "--clients", "0"], "--clients 64"),
         (["bench", "kv", "--value-bytes", "3"], "value_bytes = 3"),
         (["node", "start", "--name", "a b"], "'a b'"),
@@ -321,8 +329,9 @@ def test_every_whole_number_of_every_command_refuses_a_fraction():
     app, asked = make_app(), set()
 
     for words, option in whole_numbers(app):
+        given = [option, "1.5"] if option.startswith("-") else ["1.5"]
         with pytest.raises(CoercionError, match=r"1\.5 is not a whole number"):
-            app.parse_args([*words, option, "1.5"])  # only reads the words: nothing is run
+            app.parse_args([*words, *given])  # only reads the words: nothing is run
         asked.add((*words, option))
 
     assert {("kv", "incr", "--by"), ("bench", "kv", "--clients"), ("node", "start", "--priority")} <= asked

@@ -18,6 +18,7 @@ from copies import ORIGINAL, PROGRAMS
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.processes import LocalProcesses, NodeProcess, free_ports
+from aegis_replication.shard.catalog import Sharding
 
 HUNG_SECONDS = 60.0
 LAUNCH = [sys.executable, str(Path(__file__).with_name("launch_node.py"))]
@@ -87,11 +88,13 @@ def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
         prefix: tuple[str, ...] = (),
         count: int = 3,
         http: bool = False,
+        sharding: Sharding | None = None,
     ) -> LocalProcesses:
         ports = free_ports(3 * count if http else 2 * count)
         cluster = LocalProcesses(
             tmp_path / f"cluster{len(made)}",
             count=count,
+            sharding=sharding,
             ports=ports[: 2 * count],
             http_ports=ports[2 * count :],
             options=("--cluster", "tests", *options),

@@ -81,6 +81,15 @@ def test_leases_are_switched_on_and_off_and_shown(aegis):
     assert off == {"lease": "off", "lease_ms": 0}
 
 
+def test_without_shards_a_node_can_be_drained_and_there_is_no_map(aegis, cluster):
+    follower = min(set(cluster.nodes) - {cluster.wait_leader()})
+
+    drained, unknown, mapped = aegis("node", "drain", follower), aegis("node", "drain", "n9"), aegis("shard", "map")
+
+    assert (drained.returncode, unknown.returncode, mapped.returncode) == (0, endings.NOT_FOUND, endings.USAGE)
+    assert b"this cluster has no shards" in mapped.stderr
+
+
 def test_a_value_goes_in_and_comes_out(aegis):
     put, got = aegis("kv", "put", "hello", "world"), aegis("kv", "get", "hello")
 

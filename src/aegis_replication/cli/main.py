@@ -39,6 +39,7 @@ _COMMANDS = {
     "demo": ("demo:app", "A cluster on this machine, to play with or as a proof (--check)."),
     "node": ("node:app", "Run a node; see and change who the members are."),
     "cluster": ("cluster:app", "Let another node lead; reads by lease; recover from a lost majority."),
+    "shard": ("shard:app", "Where shards and keys are; move and balance replicas."),
     "kv": ("kv:app", "Read and write keys."),
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
@@ -190,7 +191,7 @@ def _usage_text(error: Any) -> str:
         text = f"{words}: more words than the command takes: is an option misspelled, or are quotes missing?"
     chain = " ".join(getattr(error, "command_chain", None) or ())
     if type(error).__name__ == "UnknownOptionError":
-        text = _unknown_option(error, takes_text=chain.startswith("kv "))
+        text = _unknown_option(error, takes_text=chain.startswith(("kv ", "shard lookup")))
     return f"{text} (see `aegis {chain} --help`)" if chain else f"{text} (see `aegis --help`)"
 
 

@@ -47,7 +47,7 @@ replace_app = _app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Who the members are, how far each is, and who leads, as the leader sees it."""
     members = _with_client(target, lambda db, _: db.members())
-    _print(members, format)
+    print_members(members, format)
     if members.pending:
         say(f"aegis: a change is under way: {members.pending}")
     _tell_refused(members)
@@ -105,12 +105,12 @@ def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
     before = _with_client(target, lambda db, _: db.members())
     if before.find(node) is None:
         say(f"aegis: {node} is no member; nothing was changed")
-        _print(before, format)
+        print_members(before, format)
         return
     members = _change(target, lambda db, _: db.remove_node(node))
     say(f"aegis: {node} is no member any more: stop it")
     with report("the change is made"):
-        _print(members, format)
+        print_members(members, format)
 
 
 @promote_app.default
@@ -221,7 +221,7 @@ def _done(members: MemberList, node: NodeId, format: Format) -> None:
     say(f"aegis: {node} {what.get(row.role, f'is a {row.role}')}")
     _tell_refused(members)
     with report("the change is made"):
-        _print(members, format)
+        print_members(members, format)
 
 
 def _tell_refused(members: MemberList) -> None:
@@ -242,7 +242,8 @@ def _behind(members: MemberList) -> str:
     )
 
 
-def _print(members: MemberList, format: Format) -> None:
+def print_members(members: MemberList, format: Format) -> None:
+    """Print a row for each member."""
     rows = [{name: getattr(row, name) for name in row.__struct_fields__} for row in members.members]
     if format.output == "json":
         head = {name: getattr(members, name) for name in members.__struct_fields__ if name != "members"}

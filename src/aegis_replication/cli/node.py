@@ -1,4 +1,4 @@
-"""The command `aegis node start`: one node as a process. The other commands of `aegis node` are in cli.members."""
+"""The command `aegis node start`: one node as a process. Its siblings are in cli.members and cli.maintenance."""
 
 import asyncio
 import gc
@@ -42,6 +42,12 @@ for _name, _text in (
     ("replace", "Put a new node in the place of a voter, in one change."),
 ):
     app.command(f"aegis_replication.cli.members:{_name}_app", name=_name, help=_text)
+for _name, _text in (
+    ("drain", "Let other nodes lead, before a node is stopped for a while."),
+    ("decommission", "Move a node's replicas to others, then remove it."),
+    ("resume", "Call off drain or decommission."),
+):
+    app.command(f"aegis_replication.cli.maintenance:{_name}_app", name=_name, help=_text)
 
 # The replicated state is millions of small objects that live for long: collecting them often costs a third of the
 # throughput and frees nothing.

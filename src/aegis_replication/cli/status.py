@@ -7,11 +7,15 @@ from cyclopts import App
 
 from aegis_replication.cli import endings
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_rows, say
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
+from aegis_replication.cli.shard_output import headline, overview_record, say_notes
+from aegis_replication.cli.shard_status import shard_figures, shard_troubles
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.errors import AegisError
+from aegis_replication.errors import AegisError, Unavailable
+from aegis_replication.ids import CATALOG_GROUP
+from aegis_replication.management import ShardOverview
 from aegis_replication.observability.rows import home_of, node_row, summary
-from aegis_replication.processes import ask_status
+from aegis_replication.processes import ask_overview, ask_status
 from aegis_replication.state_machine.member_programs import MIXED_PYTHON, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
@@ -33,7 +37,9 @@ _COLUMNS = (
     "format",
     "address",
 )
+_SHARDED_COLUMNS = ("node", "role", "state", "replicas", "leads", "shard_lag_entries", *_COLUMNS[6:])
 _TITLES = {
+    "shard_lag_entries": "lag",
     "committed_index": "commit",
     "applied_index": "applied",
     "lag_entries": "lag",
@@ -47,13 +53,53 @@ _TITLES = {
 def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     """Who leads, who lags, how fast the disks are; exit code 7 when something is wrong.
 
-    Such as: there is no leader, a node doesn't follow it, or replicas hold different states.
+    Such as: there is no leader, a node doesn't follow it, replicas hold different states, or a shard has too few
+    copies.
     """
     nodes = ask_all(target.addresses(), timeout=min(target.timeout, 5.0), cluster=target.cluster)
     leader = leader_of(nodes)
     nodes, locked_out = _by_leader(nodes, leader)
     rows = [node_row(node) for node in nodes]
     _measure_lag(rows, leader)
+    troubles = _troubles(nodes, rows, leader, locked_out)
+    is_sharded, overview = any(str(CATALOG_GROUP) in node.get("groups", ()) for node in nodes), None
+    if is_sharded:
+        try:
+            overview = _overview(nodes, leader, target)
+        except (AegisError, OSError) as error:
+            troubles.append(f"copies and moves of shards are unknown: {error}")
+        rows = [row | figures for row, figures in zip(rows, shard_figures(nodes, overview), strict=True)]
+        troubles += shard_troubles(nodes, overview)
+    if format.output == "json":
+        shards = {"shards": overview_record(overview) if overview else None} if is_sharded else {}
+        print_json(summary(leader, troubles, rows) | shards)
+    else:
+        print_rows(rows, format.output, columns=_SHARDED_COLUMNS if is_sharded else _COLUMNS, titles=_TITLES)
+        if overview and format.output == "table":
+            print_bytes(f" {headline(overview)}".encode())
+        if overview:
+            say_notes(overview)
+        for note in dict.fromkeys(each for row in rows for each in row["interventions"]):
+            say(f"aegis: {note}")
+        for note in filter(None, (_held_back(rows), "" if is_sharded else _mixed_python(rows))):
+            say(f"aegis: {note}")
+    for trouble in troubles:
+        say(f"aegis: {trouble}")
+    return endings.UNHEALTHY if troubles else endings.OK
+
+
+def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -> ShardOverview:
+    """Return the shards as the catalog's leader sees them. Raises Unavailable if there is none, or it doesn't say."""
+    if leader is None:
+        raise Unavailable("the catalog has no leader. Shards that have one are served, and nothing moves")
+    address = next(node["address"] for node in nodes if node["node"] == leader)
+    return ask_overview(address, timeout=target.timeout, cluster=target.cluster)
+
+
+def _troubles(
+    nodes: list[dict[str, Any]], rows: list[dict[str, Any]], leader: str | None, locked_out: list[str]
+) -> list[str]:
+    """Return a sentence for each thing that is wrong with a node, one of its replicas, or the home group."""
     troubles = [_silence(row) for row in rows if row["error"]]
     troubles += [f"{row['node']}: {row['founding']}" for row in rows if row["founding"]]
     troubles += [f"{row['node']}: {row['repair']}" for row in rows if row["repair"]]
@@ -67,17 +113,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         ]
     else:
         troubles += _apart(nodes, leader, locked_out)
-    if format.output == "json":
-        print_json(summary(leader, troubles, rows))
-    else:
-        print_rows(rows, format.output, columns=_COLUMNS, titles=_TITLES)
-        for note in dict.fromkeys(each for row in rows for each in row["interventions"]):
-            say(f"aegis: {note}")
-        for note in filter(None, (_held_back(rows), _mixed_python(rows))):
-            say(f"aegis: {note}")
-    for trouble in troubles:
-        say(f"aegis: {trouble}")
-    return endings.UNHEALTHY if troubles else endings.OK
+    return troubles
 
 
 def _by_leader(nodes: list[dict[str, Any]], leader: str | None) -> tuple[list[dict[str, Any]], list[str]]:

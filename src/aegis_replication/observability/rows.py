@@ -1,10 +1,11 @@
 """What nodes say of themselves as rows of a table, for `aegis status` and for the status page of a node."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from aegis_replication.ids import FIRST_SHARD
 from aegis_replication.management import ShardOverview
 
 
@@ -22,7 +23,7 @@ def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None
     troubles = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
     if full := status.get("disk", {}).get("full"):
         troubles.append(f"{status['node']}: {full}")
-    troubles += [each["states_differ"] for each in _groups(status) if each.get("states_differ")]
+    troubles += _complaints(status, "states_differ")
     if not leader:
         refusals = status.get("refused_by", {}).items()
         troubles += [f"{status['node']} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
@@ -80,8 +81,8 @@ def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
         "error": node.get("error"),
         "founding": node.get("founding", ""),
         "refused_by": node.get("refused_by", {}),
-        "repair": "; ".join(each["repair"] for each in _groups(node) if each.get("repair")),
-        "states_differ": "; ".join(each["states_differ"] for each in _groups(node) if each.get("states_differ")),
+        "repair": "; ".join(_complaints(node, "repair")),
+        "states_differ": "; ".join(_complaints(node, "states_differ")),
         "damaged_entries": group.get("damaged_entries"),
         "repaired_entries": group.get("repaired_entries"),
         "interventions": [
@@ -91,10 +92,10 @@ def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _groups(node: Mapping[str, Any]) -> Collection[Mapping[str, Any]]:
-    """Return what a node says of each of its groups."""
-    groups: Mapping[str, Mapping[str, Any]] = node.get("groups", {})
-    return groups.values()
+def _complaints(node: Mapping[str, Any], field: str) -> list[str]:
+    """Return the texts that a node's replicas have in `field`. That of a shard begins with the shard's number."""
+    texts = {int(group): each[field] for group, each in node.get("groups", {}).items() if each.get(field)}
+    return [f"shard {group}: {text}" if group >= FIRST_SHARD else text for group, text in texts.items()]
 
 
 def _role_of(group: Mapping[str, Any]) -> str:

@@ -1,0 +1,137 @@
+"""The commands that take a node out of service and back: `aegis node drain`, `decommission` and `resume`."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from cyclopts import App
+
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.members import print_members
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import report, say
+from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
+from aegis_replication.cli.shard_output import named_shards, print_steps
+from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.client import Client
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import UnknownMember
+from aegis_replication.ids import NodeId, node_id
+from aegis_replication.management import SetNodeState
+
+drain_app = App(name="drain", help_epilogue=examples("aegis node drain n2", "aegis node resume n2   # afterwards"))
+decommission_app = App(
+    name="decommission",
+    help_epilogue=examples(
+        "aegis node decommission n2 --dry-run", "aegis node decommission n2", "aegis node resume n2   # calls it off"
+    ),
+)
+resume_app = App(name="resume", help_epilogue=examples("aegis node resume n2"))
+
+
+@drain_app.default
+def drain(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Let other nodes lead all that NODE leads, before it is stopped for a while. It keeps its data.
+
+    With shards it stays drained until `aegis node resume`, also over restarts. Without, it hands over once.
+
+    Parameters
+    ----------
+    node
+        Its name.
+    """
+    order = Order(
+        SetNodeState(node_id(node), "draining"),
+        partial(Cluster.drain, node=node),
+        steps_left=lambda overview: sum(row.leader == node for row in overview.shards),
+        doing=f"draining {node}",
+        done=f"{node} leads nothing. The way back:  aegis node resume {node}",
+    )
+
+    async def with_shards(db: Client) -> None:
+        held = [row for row in (await carry_out(db, order, manner, format.output)).shards if node in row.copies]
+        if needed := [row.id for row in held if 2 * (len(row.copies) - 1) <= len(row.voters)]:
+            say(f"aegis: if {node} is stopped now, {named_shards(needed)} will have no majority: see aegis shard map")
+
+    async def without_shards(db: Client) -> str:
+        if manner.dry_run:
+            return f"{node} would hand over if it leads; nothing was changed (--dry-run)"
+        return f"{await Cluster(db).drain(node)} leads. In a cluster without shards {node} may be elected again"
+
+    run(_by_kind(node, with_shards, without_shards, target, format))
+
+
+@decommission_app.default
+def decommission(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Move all replicas of NODE to other nodes, then remove it from the cluster. It may be dead.
+
+    Until it is removed, `aegis node resume` calls that off. Without shards this is `aegis node remove`.
+
+    Parameters
+    ----------
+    node
+        Its name.
+    """
+    order = Order(
+        SetNodeState(node_id(node), "leaving"),
+        partial(Cluster.decommission, node=node),
+        steps_left=lambda overview: sum(row.replicas + 1 for row in overview.nodes if row.node == node),
+        doing=f"decommissioning {node}",
+        done=f"{node} is no member any more: stop it. The way back: start it with an empty directory and --join",
+        undo=f"aegis node resume {node}",
+    )
+
+    async def without_shards(db: Client) -> str:
+        if manner.dry_run:
+            return f"{node} would be removed, unless no majority were left; nothing was changed (--dry-run)"
+        await db.remove_node(node)
+        return order.done
+
+    run(_by_kind(node, lambda db: carry_out(db, order, manner, format.output), without_shards, target, format))
+
+
+@resume_app.default
+def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Let a drained node lead again, or call off its decommissioning.
+
+    It gets its share back by auto_rebalance, or else by `aegis shard rebalance`.
+
+    Parameters
+    ----------
+    node
+        Its name.
+    """
+
+    async def with_shards(db: Client) -> None:
+        overview, outcome = await Cluster(db).resume(node), f"{node} may hold and lead shards"
+        with report(outcome):
+            print_steps(overview, format.output)
+        say(f"aegis: {outcome}")
+        if not overview.sharding.auto_rebalance:
+            say(f"aegis: auto_rebalance is off: give {node} its share with  aegis shard rebalance")
+
+    async def without_shards(_: Client) -> str:
+        return f"nothing was changed: in a cluster without shards {node} doesn't stay drained"
+
+    run(_by_kind(node, with_shards, without_shards, target, format))
+
+
+async def _by_kind(
+    node: NodeId,
+    with_shards: Callable[[Client], Awaitable[object]],
+    without_shards: Callable[[Client], Awaitable[str]],
+    target: Target,
+    format: Format,
+) -> None:
+    """Call the function for this kind of cluster. After `without_shards`, say what it returns and print the members."""
+    async with target.connect() as db:
+        if await db.shard_map() is not None:
+            await with_shards(db)
+            return
+        names = [row.node for row in (await db.members()).members]
+        if node not in names:
+            raise UnknownMember(f"{node} is not a node of this cluster: name one of {', '.join(names)}")
+        outcome = await without_shards(db)
+        say(f"aegis: {outcome}")
+        members = await db.members()
+        with report(outcome):
+            print_members(members, format)

@@ -1,0 +1,166 @@
+"""The commands of `aegis shard`: see where shards and keys are, move replicas, and set what moves by itself."""
+
+import os
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Literal, TypeVar
+
+import msgspec
+from cyclopts import App
+
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
+from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
+from aegis_replication.cli.shard_output import print_map
+from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.client import Client
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.ids import node_id
+from aegis_replication.management import Describe, MoveReplica, Rebalance, SetPolicy
+from aegis_replication.shard.map import ShardMap
+
+app = App(
+    name="shard",
+    help="Where shards and keys are; move and balance replicas.",
+    help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
+)
+
+Result = TypeVar("Result")
+
+_UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
+
+
+@app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
+def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Draw which nodes hold each shard, who leads it, how large it is, and what moves."""
+    print_map(_with_shards(target, lambda db: db.manage(Describe())), format.output)
+
+
+@app.command(help_epilogue=examples("aegis shard lookup user/7", "aegis shard lookup '{user7}/name' '{user7}/mail'"))
+def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Print the shard of each key, and the nodes that should hold it. The first of them should lead.
+
+    Parameters
+    ----------
+    keys
+        The keys; they needn't exist.
+    """
+    if not keys:
+        raise InvalidArgument("no key is named: give one or more, as in  aegis shard lookup user/7")
+    shards, rows = _with_shards(target, _shard_map), []
+    for key in map(os.fsencode, keys):
+        route = shards.route_write(key)
+        name = {"key": shown(key)} if format.output == "table" else text_or_base64("key", key)
+        rows.append({**name, "shard": route.shard, "nodes": route.nodes})
+    print_rows(rows, format.output, columns=("key", "shard", "nodes"))
+
+
+@app.command(help_epilogue=examples("aegis shard move 7 n1 n4", "aegis shard move 7 n1 n4 --dry-run"))
+def move(
+    shard: int, old: str, new: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT
+) -> None:
+    """Move the replica of SHARD from the node OLD to the node NEW. Reads and writes go on meanwhile.
+
+    Parameters
+    ----------
+    shard
+        Its number, as `aegis shard map` shows it.
+    old
+        A node that holds it.
+    new
+        A node that doesn't.
+    """
+    if not 0 <= shard < 2**32:
+        raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
+    order = Order(
+        MoveReplica(shard, node_id(old), node_id(new)),
+        partial(Cluster.move, shard=shard, source=old, target=new),
+        steps_left=lambda overview: sum(row.shard == shard and new in row.targets for row in overview.moving),
+        doing=f"moving shard {shard}",
+        done=f"shard {shard} is on {new}, and not on {old}",
+    )
+    if _with_shards(target, lambda db: carry_out(db, order, manner, format.output)).sharding.auto_rebalance:
+        say(
+            "aegis: auto_rebalance is on, and may even this out with another move. To place replicas by hand:  "
+            "aegis shard policy --auto-rebalance off"
+        )
+
+
+@app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))
+def rebalance(*, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Move replicas and leaders until each node has its share, also where auto_rebalance is off.
+
+    While a node is silent and doesn't count as lost yet, that is waited for.
+    """
+    order = Order(
+        Rebalance(),
+        Cluster.rebalance,
+        steps_left=lambda overview: len(overview.moving) + len(overview.planned),
+        doing="rebalancing",
+        done="replicas and leaders are balanced",
+    )
+    _with_shards(target, lambda db: carry_out(db, order, manner, format.output))
+
+
+@app.command(
+    help_epilogue=examples(
+        "aegis shard policy", "aegis shard policy --auto-rebalance off", "aegis shard policy --replace-after 30min"
+    )
+)
+def policy(
+    *,
+    auto_rebalance: Literal["on", "off", "true", "false"] | None = None,
+    replace_after: str | None = None,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Print the cluster's settings for shards, or change those that a running cluster can change.
+
+    Parameters
+    ----------
+    auto_rebalance
+        Whether replicas and leaders are moved for balance. Repair goes on without it.
+    replace_after
+        For how long a node may be silent before its replicas are made anew on others, such as 90s, 30min or 2h.
+    """
+    request = SetPolicy(
+        None if auto_rebalance is None else auto_rebalance in ("on", "true"),
+        None if replace_after is None else _milliseconds(replace_after),
+    )
+    sharding = _with_shards(target, lambda db: db.manage(request)).sharding
+    with nullcontext() if request == SetPolicy() else report("the policy is set"):
+        print_record(msgspec.structs.asdict(sharding), format.output)
+
+
+def _milliseconds(text: str) -> int:
+    """Return the time of --replace-after. It needs a unit: files count in milliseconds, other options in seconds."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) *([a-z]+)", text.strip().lower())
+    if match is None or match[2] not in _UNIT_MS:
+        raise InvalidArgument(f"--replace-after {text}: give a time with its unit, such as 90s, 30min or 2h")
+    return round(float(match[1]) * _UNIT_MS[match[2]])
+
+
+async def _shard_map(db: Client) -> ShardMap:
+    """Return the shard map. Raises InvalidArgument if the cluster has no shards."""
+    shards = await db.shard_map()
+    if shards is None:
+        raise InvalidArgument(
+            "this cluster has no shards: each node holds all keys (aegis node list). Only a new cluster can have them: "
+            "aegis node start --shards 16"
+        )
+    return shards
+
+
+def _with_shards(target: Target, use: Callable[[Client], Awaitable[Result]]) -> Result:
+    """Return what `use` returns for a client of a sharded cluster."""
+
+    async def main() -> Result:
+        async with target.connect() as db:
+            await _shard_map(db)
+            return await use(db)
+
+    return run(main())

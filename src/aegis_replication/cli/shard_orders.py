@@ -1,0 +1,119 @@
+"""Send an operator's request about shards, and show its progress until it is carried out."""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Annotated
+
+from cyclopts import Parameter
+from msgspec.structs import replace
+
+from aegis_replication.cli.endings import UnderWay
+from aegis_replication.cli.output import report, say
+from aegis_replication.cli.progress import follow, progress
+from aegis_replication.cli.shard_output import counted, print_steps, say_notes, size_text, steps_of, time_text
+from aegis_replication.client.client import Client
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument
+from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, ShardOverview
+
+_GOES_ON = "it goes on by itself: see aegis shard map"
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class Manner:
+    """Whether a request is carried out, and for how long the command waits for that."""
+
+    dry_run: Annotated[bool, Parameter(negative=())] = False
+    """Print what would move and why, and change nothing."""
+
+    wait: Annotated[bool, Parameter(negative="--no-wait")] = True
+    """Wait until it is done; it goes on by itself in any case."""
+
+    within: float = 3600.0
+    """Seconds to wait at most; then the exit code is 6."""
+
+
+MANNER = Manner()
+
+
+@dataclass(frozen=True)
+class Order:
+    """A request, the call that waits for its end, and what to say about it."""
+
+    request: SetNodeState | MoveReplica | Rebalance
+    call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
+    steps_left: Callable[[ShardOverview], int]
+    doing: str  # such as "draining n2"
+    done: str  # the sentence at the end
+    undo: str = ""  # the command that calls it off
+
+
+async def carry_out(db: Client, order: Order, manner: Manner, output: str) -> ShardOverview:
+    """Send the request, wait as `manner` says, print the outcome, and return the last overview.
+
+    Raises UnderWay if the request was accepted and its end wasn't seen.
+    """
+    if not 0 < manner.within < 1e6:
+        raise InvalidArgument(f"--within {manner.within:g} is not a time in seconds: give 1 to 999999")
+    # A dry run comes first in any case: so a cluster that doesn't answer is given up after --timeout, not --within.
+    overview = await db.manage(replace(order.request, is_dry_run=True))
+    if manner.dry_run:
+        print_steps(overview, output)
+        say(f"aegis: {_forecast(overview)}; nothing was changed (--dry-run)")
+        say_notes(overview)
+        return overview
+    if order.undo:
+        say(f"aegis: {order.doing}; to call it off:  {order.undo}")
+    if manner.wait:
+        overview, outcome = await _follow(db, order, manner.within), order.done
+    else:
+        overview, outcome = await db.manage(order.request), f"{order.doing} has begun, and {_GOES_ON}"
+        say_notes(overview)
+    if output != "table" or not manner.wait:
+        with report(outcome):
+            print_steps(overview, output)
+    say(f"aegis: {outcome}")
+    return overview
+
+
+def _forecast(overview: ShardOverview) -> str:
+    """Return how much a dry run would move."""
+    steps = steps_of(overview)
+    if not steps:
+        return "nothing would move"
+    size_bytes = sum(step.size_bytes for step in steps)
+    copying = f" and copy {size_text(size_bytes)}" if size_bytes else ""
+    return f"{counted(len(steps), 'move')} would take about {time_text(overview.remaining_s)}{copying}"
+
+
+async def _follow(db: Client, order: Order, seconds: float) -> ShardOverview:
+    """Carry out `order` while its progress and each new note are shown, and return the last overview."""
+    newest: ShardOverview | None = None
+    total, told = 0, set()
+    with progress() as shown:
+        show_steps = follow(shown, f"{order.doing}, steps")
+
+        def on_progress(overview: ShardOverview) -> None:
+            nonlocal newest, total
+            newest, left = overview, order.steps_left(overview)
+            for note in overview.notes:
+                if (gist := re.sub(r"\d+ s\b", "", note)) not in told:  # a countdown is told once
+                    told.add(gist)
+                    shown.say(f"aegis: {note}")
+            if total := max(total, left):
+                show_steps(total - left, total)
+
+        try:
+            await order.call(Cluster(db), on_progress=on_progress, timeout=seconds)
+        except DeadlineExceeded as error:
+            raise UnderWay(f"{order.doing}: {error}") from error
+        except asyncio.CancelledError:
+            say(f"aegis: if {order.doing} has begun, {_GOES_ON}")
+            raise
+        if total:
+            shown.end()
+    assert newest is not None, f"{order.doing} ended without an overview"
+    return newest

@@ -1,0 +1,189 @@
+"""Print the shards of a cluster and their moves, as tables and sentences for people or as JSON."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
+from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.management import MoveRow, NodeRow, ShardOverview, ShardRow
+
+_GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
+_LEGEND = "L leads, o follows, + is copied here, - moves away, ! is missing"
+
+
+class Step(msgspec.Struct, frozen=True):
+    """One move that is under way or planned. The names of the fields are API: `-o json` prints them."""
+
+    shard: GroupId
+    what: str  # "replica" or "leader"
+    sources: tuple[NodeId, ...]
+    targets: tuple[NodeId, ...]
+    size_bytes: int  # of what is copied
+    copied_bytes: int | None  # None: it hasn't begun
+    why: str
+
+
+def steps_of(overview: ShardOverview) -> list[Step]:
+    """Return the moves that are under way, then the planned ones."""
+    steps = [
+        Step(row.shard, "replica", row.sources, row.targets, row.size_bytes, row.copied_bytes, row.why)
+        for row in overview.moving
+    ]
+    voters, sizes = {row.id: row.voters for row in overview.shards}, {row.id: row.size_bytes for row in overview.shards}
+    for move in overview.planned:
+        before, voters[move.shard] = voters[move.shard], move.voters
+        sources = tuple(node for node in before if node not in move.voters)
+        targets = tuple(node for node in move.voters if node not in before)
+        if sources or targets:
+            steps.append(
+                Step(move.shard, "replica", sources, targets, sizes[move.shard] * len(targets), None, move.why)
+            )
+        else:
+            steps.append(Step(move.shard, "leader", before[:1], move.voters[:1], 0, None, move.why))
+    return steps
+
+
+def overview_record(overview: ShardOverview) -> dict[str, Any]:
+    """Return the overview as `-o json` prints it."""
+    return {**msgspec.structs.asdict(overview), "is_at_rest": overview.is_at_rest, "steps": steps_of(overview)}
+
+
+# --- tables ---------------------------------------------------------------------------------------------------------
+
+
+def print_map(overview: ShardOverview, output: str) -> None:
+    """Print the shards by node, the nodes, and the moves. "jsonl" prints one shard a line."""
+    if output == "json":
+        print_json(overview_record(overview))
+    elif output == "jsonl":
+        print_rows(map(msgspec.structs.asdict, overview.shards), output, columns=())
+    else:
+        _print_shards(overview)
+        print_bytes(b"")
+        _print_table([_node_cells(row) for row in overview.nodes])
+        if steps := steps_of(overview):
+            print_bytes(b"")
+            _print_table([_step_cells(step) | {"copied": _copied(step)} for step in steps])
+        print_bytes(f"\n {headline(overview)}".encode())
+        say_notes(overview)
+
+
+def print_steps(overview: ShardOverview, output: str) -> None:
+    """Print what still has to move, and why. "json" prints the whole overview, and "jsonl" one step a line."""
+    if output == "json":
+        print_json(overview_record(overview))
+    elif output == "jsonl":
+        print_rows(map(msgspec.structs.asdict, steps_of(overview)), output, columns=())
+    elif steps := steps_of(overview):
+        _print_table([_step_cells(step) for step in steps])
+
+
+def _print_table(rows: Sequence[dict[str, Any]]) -> None:
+    """Print rows whose keys are the titles."""
+    print_rows(rows, "table", columns=list(rows[0]))
+
+
+def _print_shards(overview: ShardOverview) -> None:
+    """Print a row for each shard, with a column for each node if they fit."""
+    moving = {row.shard: row for row in overview.moving}
+    titles = {f"on {row.node}": row.node for row in overview.nodes}  # a node may be called "keys"
+    rows = []
+    for row in overview.shards:
+        marks = {column: _mark(node, row, moving.get(row.id)) for column, node in titles.items()}
+        if len(marks) > _GRID_NODES_MAX:
+            marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
+        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": size_text(row.size_bytes)})
+    print_rows(rows, "table", columns=list(rows[0]), titles=titles)
+    print_bytes(f" {_LEGEND}".encode())
+
+
+def _mark(node: NodeId, shard: ShardRow, move: MoveRow | None) -> str:
+    """Return the signs of the legend for the replica of `shard` on `node`; "." if there should be none."""
+    is_leaving = move is not None and node in move.sources
+    if move is not None and node in move.targets:
+        return "L+" if node == shard.leader else "+"
+    if node not in shard.voters and not is_leaving:
+        return "."
+    return ("L" if node == shard.leader else "o" if node in shard.copies else "!") + ("-" if is_leaving else "")
+
+
+def _node_cells(row: NodeRow) -> dict[str, Any]:
+    """Return the table's row for a node."""
+    state = [row.state, *([] if row.is_answering else [f"silent for {time_text(row.silent_ms / 1000.0)}"])]
+    return {
+        "node": row.node,
+        "state": state,
+        "host": row.host or None,
+        "zone": row.zone or None,
+        "replicas": row.replicas,
+        "leads": row.leaders,
+        "size": size_text(row.size_bytes) if row.is_answering else None,
+    }
+
+
+def _step_cells(step: Step) -> dict[str, Any]:
+    """Return the table's row for a step."""
+    size = size_text(step.size_bytes) if step.what == "replica" else None
+    return {
+        "shard": step.shard,
+        "moves": step.what,
+        "from": step.sources,
+        "to": step.targets,
+        "size": size,
+        "why": step.why,
+    }
+
+
+def _copied(step: Step) -> str | None:
+    """Return how much of a step is copied, in percent; None if it hasn't begun."""
+    return None if step.copied_bytes is None else f"{100 * step.copied_bytes // max(step.size_bytes, 1)} %"
+
+
+# --- sentences ------------------------------------------------------------------------------------------------------
+
+
+def headline(overview: ShardOverview) -> str:
+    """Return one line with the number of shards, what they hold, and what moves."""
+    keys, size_bytes = sum(row.keys for row in overview.shards), sum(row.size_bytes for row in overview.shards)
+    short = f" ({len(overview.under_replicated)} with fewer)" if overview.under_replicated else ""
+    moves = "nothing moves" if overview.is_at_rest else "not all have their wanted leader"
+    if overview.moving or overview.planned:
+        moves = (
+            f"{counted(len(overview.moving), 'move')} under way, {len(overview.planned)} planned, "
+            f"about {time_text(overview.remaining_s)} left"
+        )
+    return (
+        f"{counted(len(overview.shards), 'shard')} of {counted(overview.sharding.replication_factor, 'replica')}"
+        f"{short}, {counted(keys, 'key')}, {size_text(size_bytes)}; {moves}"
+    )
+
+
+def say_notes(overview: ShardOverview) -> None:
+    """Say what the manager waits for, and what it can't reach."""
+    say(*(f"aegis: {note}" for note in overview.notes))
+
+
+def named_shards(shards: Iterable[GroupId]) -> str:
+    """Return "shard 2" or "shards 2, 5, 7"."""
+    names = [str(shard) for shard in sorted(shards)]
+    return f"{'shard' if len(names) == 1 else 'shards'} {', '.join(names)}"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return "1 key" or "2,000 keys"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def size_text(size_bytes: int) -> str:
+    """Return a size such as "1.5 MB"."""
+    for unit, scale in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size_bytes >= scale:
+            return f"{size_bytes / scale:,.1f} {unit}"
+    return f"{size_bytes} B"
+
+
+def time_text(seconds: float) -> str:
+    """Return a rough time such as "40 s" or "3 min"; at least "1 s"."""
+    return f"{max(seconds, 1.0):.0f} s" if seconds < 120 else f"{seconds / 60:,.0f} min"

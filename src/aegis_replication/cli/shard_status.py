@@ -1,0 +1,67 @@
+"""What `aegis status` adds for a sharded cluster: each node's replicas, and what is wrong with shards."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from aegis_replication.cli.shard_output import named_shards
+from aegis_replication.ids import FIRST_SHARD, GroupId
+from aegis_replication.management import NodeRow, ShardOverview
+
+Status = Mapping[str, Any]
+
+
+def shard_figures(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
+    """Yield for each node its state, how many shards it holds and leads, and how many entries they lag in all."""
+    leaders = _leaders(nodes)
+    states = {row.node: _state(row) for row in overview.nodes} if overview else {}
+    for node in nodes:
+        replicas = _replicas(node)
+        lags = (leaders.get(shard, each)["last_index"] - each["applied_index"] for shard, each in replicas.items())
+        figures = {
+            "replicas": len(replicas),
+            "leads": sum(each["role"] == "leader" for each in replicas.values()),
+            "shard_lag_entries": sum(max(lag, 0) for lag in lags),
+        }
+        yield {"state": states.get(node["node"]), **(dict.fromkeys(figures) if "error" in node else figures)}
+
+
+def shard_troubles(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[str]:
+    """Yield a sentence for each kind of trouble with shards. Without `overview`, only the nodes' own words count."""
+    leaders, rows = _leaders(nodes), overview.shards if overview else ()
+    known = {row.id for row in rows}.union(*map(_replicas, nodes))
+    # A hand-over may fall between two questions, so a shard has no leader only if both sources say so.
+    if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
+        yield f"no node leads {named_shards(leaderless)}: calls for their keys wait; start the nodes that are down"
+    if overview is None:
+        return
+    short = {row.id: len(row.copies) for row in rows if row.id in overview.under_replicated}
+    for count in sorted(set(short.values())):
+        named = named_shards(shard for shard in short if short[shard] == count)
+        yield f"too few copies, {count} of {overview.sharding.replication_factor}: {named}; see aegis shard map"
+    for row in overview.nodes:
+        if row.state == "lost" and not row.replicas:
+            yield f"{row.node} is lost, and others hold its shards: start it, or  aegis node decommission {row.node}"
+    for node in nodes if overview.is_at_rest else ():
+        apart = [
+            shard
+            for shard, replica in _replicas(node).items()
+            if replica["leader"] is None and node["node"] in leaders.get(shard, {}).get("voters", ())
+        ]
+        if apart:
+            yield f"{node['node']} follows no leader in {named_shards(apart)}: see in its log whom it can't reach"
+
+
+def _state(row: NodeRow) -> str:
+    """Return a node's state in the catalog; "silent" for one that should be up and doesn't answer."""
+    return "silent" if row.state == "up" and not row.is_answering else row.state
+
+
+def _replicas(node: Status) -> dict[GroupId, Status]:
+    """Return what a node says of each of its shards."""
+    return {int(group): replica for group, replica in node.get("groups", {}).items() if int(group) >= FIRST_SHARD}
+
+
+def _leaders(nodes: Sequence[Status]) -> dict[GroupId, Status]:
+    """Return for each shard that has a leader what the leader of the highest term says of it."""
+    claims = [(shard, each) for node in nodes for shard, each in _replicas(node).items() if each["role"] == "leader"]
+    return dict(sorted(claims, key=lambda claim: claim[1]["term"]))
