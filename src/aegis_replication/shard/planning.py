@@ -4,7 +4,7 @@ A plan depends on nothing but its arguments. Carried out to its end, it leaves n
 """
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Final, Literal, TypeAlias, get_args
 
@@ -23,6 +23,9 @@ _STATES: Final[tuple[str, ...]] = get_args(NodeState)
 
 HOLDING: Final = ("up", "draining")
 """The states of nodes that hold replicas."""
+
+_HOST_WEIGHT: Final = 10_000
+"""One shared host counts for more than all zones that the replicas of a shard can share."""
 
 
 class Site(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -137,7 +140,13 @@ class _Plan:
     ) -> None:
         self.voters = {shard.id: shard.voters for shard in sorted(shards, key=lambda shard: shard.id)}
         self.first_voters = dict(self.voters)
-        self.nodes, self.sites, self.avoid = nodes, sites, avoid
+        self.nodes, self.avoid = nodes, avoid
+        # The crowding of each two nodes as one number. A large plan asks for it a hundred thousand times.
+        names = sorted(set(nodes).union(*self.voters.values()))
+        self.closeness = {node: {node: 0} for node in names}
+        for one, other in combinations(names, 2):
+            hosts, zones = crowding((one, other), sites)
+            self.closeness[one][other] = self.closeness[other][one] = hosts * _HOST_WEIGHT + zones
         # By shard: the position in `moves` of the last move that copies it, and the node that gets the copy.
         self.copied: dict[GroupId, tuple[int, NodeId]] = {}
         self.moves: list[Move] = []
@@ -174,26 +183,29 @@ class _Plan:
     def spread(self) -> None:
         """Exchange replicas that share a host or a zone, as long as other nodes share less."""
         free = [node for node in self.holds if node not in self.avoid]
-        if len({self.sites.get(node) or Site() for node in self.holds}) == 1:
-            return
-        has_zones = len({site.zone for site in self.sites.values()}) > 1
         for shard in self.voters:
-            while (now := crowding(voters := self.voters[shard], self.sites))[0] or (has_zones and now[1]):
-                exchanges = [
-                    (self._crowding(shard, old, new), self.holds[new] - self.holds[old], old, new)
-                    for old in voters
-                    for new in free
-                    if new not in voters
-                ]
-                then, _, old, new = min(exchanges, default=(now, 0, "", ""))
-                if then >= now:
-                    break
+            while exchange := self._best_spread(shard, free):
+                old, new = exchange
                 self._exchange(shard, old, new, f"{old} shares its host or zone with another replica")
+
+    def _best_spread(self, shard: GroupId, free: Sequence[NodeId]) -> tuple[NodeId, NodeId] | None:
+        """Return the voter and the node of `free` whose exchange lessens a shard's crowding most; None if none does."""
+        voters, holds, closeness = self.voters[shard], self.holds, self.closeness
+        crowded = [(old, now) for old in voters if (now := self._crowding(shard, None, old))]
+        if not crowded:
+            return None
+        others = [(new, self._crowding(shard, None, new)) for new in free if new not in voters]
+        exchanges = [
+            (change, holds[new] - holds[old], old, new)
+            for old, now in crowded
+            for new, then in others
+            if (change := then - closeness[old][new] - now) < 0
+        ]
+        return min(exchanges)[2:] if exchanges else None
 
     def balance_replicas(self) -> None:
         """Move replicas from full nodes to empty ones, until they differ by one at most where the spread allows."""
-        while found := self._find_imbalance():
-            shard, full, empty = found
+        for shard, full, empty in self._imbalances():
             position, copied_to = self.copied.get(shard, (0, ""))
             if copied_to == full and empty not in self.first_voters[shard]:
                 # Send the planned copy there at once, instead of copying twice.
@@ -204,24 +216,43 @@ class _Plan:
             else:
                 self._exchange(shard, full, empty, f"{empty} holds fewer replicas than {full}")
 
-    def _find_imbalance(self) -> tuple[GroupId, NodeId, NodeId] | None:
+    def _imbalances(self) -> Iterator[tuple[GroupId, NodeId, NodeId]]:
+        """Yield a shard, a node that holds it, and an emptier one. The caller moves it there before the next."""
+        held = {node: self._held_by(node) for node in self.holds}
+        while True:
+            # A pair of nodes that has no shard to pass on is searched again only when all other pairs are done.
+            searched: set[tuple[NodeId, NodeId]] = set()
+            has_moved = False
+            while found := self._find_imbalance(held, searched):
+                yield found
+                shard, full, empty = found
+                held[full].remove(shard)
+                held[empty].insert(0, shard)
+                has_moved = True
+            if not has_moved:
+                return
+
+    def _held_by(self, node: NodeId) -> list[GroupId]:
+        """Return a node's shards, the easiest to move first: copies that aren't made yet, then those led elsewhere."""
+        held = [shard for shard, voters in self.voters.items() if node in voters]
+        return sorted(held, key=lambda shard: (node in self.first_voters[shard], self.voters[shard][0] == node))
+
+    def _find_imbalance(
+        self, held: Mapping[NodeId, Sequence[GroupId]], searched: set[tuple[NodeId, NodeId]]
+    ) -> tuple[GroupId, NodeId, NodeId] | None:
         """Return a shard, a node that holds it, and one with at least two replicas less that could take it."""
-        order = sorted(self.holds, key=lambda node: (self.holds[node], node))
+        order = sorted(self.holds, key=self.holds.__getitem__)
         for full in reversed(order):
             for empty in order:
                 if self.holds[full] - self.holds[empty] <= 1:
                     break
-                if empty in self.avoid:
+                if empty in self.avoid or (full, empty) in searched:
                     continue
-                # Best is a copy that isn't made yet, then a shard that is led elsewhere: its leader isn't disturbed.
-                movable = sorted(
-                    (full in self.first_voters[shard], voters[0] == full, shard)
-                    for shard, voters in self.voters.items()
-                    if full in voters and empty not in voters
-                )
-                for _, _, shard in movable:
-                    if self._crowding(shard, full, empty) <= crowding(self.voters[shard], self.sites):
+                for shard in held[full]:
+                    is_free = empty not in self.voters[shard]
+                    if is_free and self._crowding(shard, full, empty) <= self._crowding(shard, None, full):
                         return shard, full, empty
+                searched.add((full, empty))
         return None
 
     def relieve_leaders(self) -> None:
@@ -236,19 +267,26 @@ class _Plan:
 
     def balance_leaders(self) -> None:
         """Name other leaders, until no two nodes that may lead differ by more than one where that can be."""
-        able = {node for node in self.holds if self.nodes[node] == "up"}
-        while chain := self._chain_of_leaders(able):
+        led: dict[NodeId, list[GroupId]] = {node: [] for node in self.holds if self.nodes[node] == "up"}
+        for shard, voters in self.voters.items():
+            if voters[0] in led:
+                led[voters[0]].append(shard)
+        while chain := self._chain_of_leaders(led):
             for shard, node in chain:
-                self._lead(shard, node, f"{self.voters[shard][0]} leads more shards")
+                before = self.voters[shard][0]
+                led[before].remove(shard)
+                led[node].append(shard)
+                self._lead(shard, node, f"{before} leads more shards")
 
-    def _chain_of_leaders(self, able: set[NodeId]) -> list[tuple[GroupId, NodeId]]:
+    def _chain_of_leaders(self, led: Mapping[NodeId, Sequence[GroupId]]) -> list[tuple[GroupId, NodeId]]:
         """Return changes of leaders that take one from a node which leads two more than another; [] if there is none.
 
         The two may have no shard in common: then others between them pass one on.
         """
-        leads = Counter(dict.fromkeys(sorted(able), 0))
-        leads.update(voters[0] for voters in self.voters.values() if voters[0] in able)
-        for busiest in sorted(leads, key=lambda node: (-leads[node], node)):
+        leads = {node: len(shards) for node, shards in led.items()}
+        for busiest in sorted(leads, key=leads.__getitem__, reverse=True):
+            if leads[busiest] - min(leads.values()) < 2:
+                break
             came_by: dict[NodeId, tuple[NodeId, GroupId]] = {}
             waiting = deque([busiest])
             while waiting:
@@ -260,20 +298,22 @@ class _Plan:
                         chain.append((shard, node))
                         node = before
                     return chain
-                for shard, voters in self.voters.items():
-                    if voters[0] != node:
-                        continue
-                    for other in voters[1:]:
-                        if other in able and other != busiest and other not in came_by:
+                for shard in led[node]:
+                    for other in self.voters[shard][1:]:
+                        if other in led and other != busiest and other not in came_by:
                             came_by[other] = node, shard
                             waiting.append(other)
         return []
 
     # --- one move ---
 
-    def _crowding(self, shard: GroupId, old: NodeId | None, new: NodeId) -> tuple[int, int]:
-        """Return the crowding of a shard with `new` in the place of `old`."""
-        return crowding([new, *(node for node in self.voters[shard] if node != old)], self.sites)
+    def _crowding(self, shard: GroupId, old: NodeId | None, new: NodeId) -> int:
+        """Return how much `new` adds to the crowding of a shard's voters other than `old`."""
+        closeness, total = self.closeness[new], 0
+        for node in self.voters[shard]:
+            if node != old:
+                total += closeness[node]
+        return total
 
     def _best_place(self, shard: GroupId, old: NodeId | None = None) -> NodeId:
         """Return the node for another replica, in the place of `old` if given: the best spread, then the emptiest."""
