@@ -71,6 +71,17 @@ def note_settled(catalog: Catalog, survey: Survey) -> Catalog:
     )
 
 
+def note_leaders(catalog: Catalog, survey: Survey) -> Catalog:
+    """Return the catalog with a shard's elected leader as the wanted one, where that has priority 0 or a full disk."""
+    unable = {node for node, report in survey.reports.items() if report.is_full or not report.may_lead}
+    placements = dict(catalog.placements)
+    for shard, placement in catalog.placements.items():
+        voters = placement.shard.voters
+        if unable.intersection(voters[:1]) and (leader := survey.leader(placement)) and leader in voters:
+            placements[shard] = placement.moved_to((leader, *(node for node in voters if node != leader)), "")
+    return replace(catalog, placements=placements)
+
+
 # --- what is to be done ---------------------------------------------------------------------------------------------
 
 
@@ -79,21 +90,22 @@ def plan_moves(catalog: Catalog, survey: Survey) -> list[Move]:
     states = _states(catalog, survey)
     holding = [node for node, state in states.items() if state in HOLDING]
     is_wanted = catalog.sharding.auto_rebalance or catalog.is_rebalancing
-    return plan(
-        [shard for shard in catalog.shards if shard.voters],
-        states,
-        factor=min(catalog.sharding.replication_factor, len(holding)),
-        sites={node: row.site for node, row in catalog.nodes.items()},
-        balance=is_wanted and all(node in survey.reports for node in holding),
-        avoid={node for node in holding if node not in survey.reports or survey.reports[node].is_full},
-    )
+    shards = [shard for shard in catalog.shards if shard.voters]
+    factor = min(catalog.sharding.replication_factor, len(holding))
+    sites = {node: row.site for node, row in catalog.nodes.items()}
+    balance = is_wanted and all(node in survey.reports for node in holding)
+    avoid = {node for node in holding if catalog.nodes[node].state != "up" or not survey.has_room(node)}
+    arguments = (shards, states, factor, sites, balance, avoid)
+    if arguments != survey.last_plan[0]:
+        survey.last_plan = arguments, plan(shards, states, factor=factor, sites=sites, balance=balance, avoid=avoid)
+    return survey.last_plan[1]
 
 
 def _states(catalog: Catalog, survey: Survey) -> dict[NodeId, NodeState]:
     """Return the state of each member for plans. If no others are left, lost and leaving nodes keep their replicas."""
     states = {node: row.state for node, row in sorted(catalog.nodes.items()) if not row.is_removed}
     for node, report in survey.reports.items():
-        if states.get(node) == "up" and not report.may_lead:
+        if states.get(node) == "up" and (report.is_full or not report.may_lead):
             states[node] = "draining"
     spare = [node for node, state in states.items() if state not in HOLDING]
     missing = catalog.sharding.replication_factor - (len(states) - len(spare))
@@ -127,8 +139,7 @@ def _is_copying(placement: Placement, survey: Survey) -> bool:
     """Whether a move is under way that can go on. One that is stuck doesn't hold up the others."""
     if placement.is_settled or 2 * len(survey.copies(placement)) <= len(placement.settled_voters):
         return False
-    reports = [survey.reports.get(node) for node in placement.shard.voters if node not in placement.settled_voters]
-    return all(report is not None and not report.is_full for report in reports)
+    return all(survey.has_room(node) for node in placement.shard.voters if node not in placement.settled_voters)
 
 
 def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
@@ -138,7 +149,10 @@ def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
     if not placement.settled_version or survey.leader(placement) is None:
         return f"shard {move.shard} has no leader"
     arriving = set(before) - set(placement.settled_voters)
-    is_called_off = any(catalog.nodes[node].state not in HOLDING for node in arriving)
+    is_called_off = any(
+        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not survey.has_room(node))
+        for node in arriving
+    )
     # A repair waits for no earlier move, which may itself be waiting for the lost node.
     is_repair = any(catalog.nodes[node].state == "lost" for node in before if node not in move.voters)
     if not (placement.is_settled or is_called_off or is_repair):
@@ -154,17 +168,19 @@ def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
 def next_member_change(catalog: Catalog, members: Configuration, survey: Survey) -> MemberChange | None:
     """Return the next change of the catalog's own members; None if there is none.
 
-    A learner takes the vote of a node that is lost or leaves. A leaving node is removed once it holds nothing.
+    A learner takes the vote of a node that is lost, leaves or was removed. A leaving node is removed once it holds
+    nothing. One with a full disk isn't waited for: it may never store the revision that frees its replicas.
     """
     unfit = [node for node in members.voters if catalog.nodes[node].state not in HOLDING]
-    fit = [node for node in members.learners if catalog.nodes[node].state in HOLDING and node in survey.reports]
-    if unfit and fit and len(members.voters) - len(unfit) < CATALOG_VOTERS:
+    fit = [node for node in members.learners if catalog.nodes[node].state in HOLDING and survey.has_room(node)]
+    has_vacancy = bool(unfit) or any(row.is_removed for row in catalog.nodes.values())
+    if has_vacancy and fit and len(members.voters) - len(unfit) < CATALOG_VOTERS:
         return Promote(fit[0])
     if unfit and len(members.voters) > CATALOG_VOTERS:
         return Demote(unfit[0])
     for node in sorted(members.members):
         report = survey.reports.get(node)
-        is_empty = report is None or not (report.replicas or report.freeing)
-        if catalog.nodes[node].wanted == "leaving" and is_empty and not catalog.held_by(node):
+        is_done = report is None or report.is_full or not (report.replicas or report.freeing)
+        if catalog.nodes[node].wanted == "leaving" and is_done and not catalog.held_by(node):
             return Remove(node)
     return None

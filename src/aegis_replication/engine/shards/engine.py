@@ -167,7 +167,7 @@ class ShardedEngine(ReplicationEngine):
                 replica.raft.on_known_committed(placement.committed)
                 self._steer(replica)
                 is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
-                if is_due and steering.hand_to_wanted_leader(replica.raft, placement):
+                if is_due and steering.hand_to_wanted_leader(replica.raft, self.catalog):
                     self._handover_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
 
     def _open(self, placement: Placement, effects: Effects) -> None:

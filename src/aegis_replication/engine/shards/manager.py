@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from aegis_replication.admin import AdminRequest, Jointly
-from aegis_replication.consensus.changes import Remove, Replace
+from aegis_replication.admin import AdminRequest
 from aegis_replication.consensus.config import DEFAULTS
 from aegis_replication.engine.administration import WAITING_MAX
 from aegis_replication.engine.effects import Effects, RoleChanged
@@ -84,12 +83,13 @@ class Manager:
 
     def check_member_change(self, request: AdminRequest) -> None:
         """Raise WouldLoseQuorum for a request that removes a node which a shard needs; ChangePending if not known."""
-        change = request.change if isinstance(request, Jointly) else request
-        if isinstance(change, Remove | Replace):
+        members = self._home.raft.configuration
+        if nodes := orders.cut_off_by(request, members):
             if not self._may_decide():
                 raise ChangePending("the catalog's leader is new or busy: ask again in a moment")
-            node = change.node if isinstance(change, Remove) else change.old
-            orders.check_removal(node, self._home.raft.configuration.members, self._catalog, self._survey)
+            staying = members.members.difference(nodes, members.promotions.values())
+            for node in nodes:
+                orders.check_removal(node, staying, self._catalog, self._survey)
 
     # --- deciding ---
 
@@ -111,7 +111,8 @@ class Manager:
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
-        noted = decisions.note_nodes(decisions.note_settled(catalog, self._survey), raft.configuration, self._survey)
+        noted = decisions.note_leaders(decisions.note_settled(catalog, self._survey), self._survey)
+        noted = decisions.note_nodes(noted, raft.configuration, self._survey)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
         self._due_ms = home.now_ms + self._survey.period_ms
@@ -179,7 +180,7 @@ class Manager:
         raft, catalog = self._home.raft, self._catalog
         if catalog.nodes[raft.node].state != "up":
             for node in raft.configuration.voters:
-                if catalog.nodes[node].state == "up":
+                if catalog.nodes[node].state == "up" and self._survey.has_room(node):
                     with suppress(ChangeRefused):
                         raft.transfer(node)
                         return True

@@ -4,6 +4,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from aegis_replication.admin import AdminRequest, Jointly
+from aegis_replication.consensus.changes import AddLearner, Remove, Replace
+from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.engine.shards.decisions import move_obstacle
 from aegis_replication.engine.shards.survey import Survey
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
@@ -93,14 +96,27 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
     return replace(catalog, sharding=sharding)
 
 
-def check_removal(node: NodeId, members: frozenset[NodeId], catalog: Catalog, survey: Survey) -> None:
+def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
+    """Return the nodes whose replicas a request gives up: it removes them, or gives a learner another directory."""
+    change = request.change if isinstance(request, Jointly) else request
+    if isinstance(change, Remove):
+        return [change.node]
+    if not isinstance(change, AddLearner | Replace):
+        return []
+    removed, added = ([change.old], change.new) if isinstance(change, Replace) else ([], change.node)
+    is_wiped = added in members.learners and change.incarnation not in (0, members.incarnations.get(added))
+    return [*removed, added] if is_wiped else removed
+
+
+def check_removal(node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: Survey) -> None:
     """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
-    left = members.intersection(survey.reports) - {node}
+    left = staying.intersection(survey.reports)
     for shard in catalog.held_by(node):
         placement = catalog.placements[shard]
         for voters in (placement.settled_voters, placement.shard.voters):
             if node in voters and 2 * len(left.intersection(voters).difference(placement.wiped)) <= len(voters):
                 raise WouldLoseQuorum(
                     f"shard {shard} (on {', '.join(voters)}) would have no majority without {node}: start the nodes "
-                    f"that are down, or move the replicas away first (aegis node decommission {node})"
+                    "that are down on their former directories, wait for the repair of an earlier removal, or move "
+                    f"the replicas away first (aegis node decommission {node})"
                 )

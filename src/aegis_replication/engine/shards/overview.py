@@ -86,6 +86,10 @@ def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
     factor = catalog.sharding.replication_factor
     holding = {node: row for node, row in sorted(catalog.nodes.items()) if row.state in HOLDING}
     silent = [node for node in holding if node not in survey.reports]
+    yield from _majority_notes(catalog, survey)
+    for node, report in sorted(survey.reports.items()):
+        if report.is_full:
+            yield f"the disk of {node} is full, so no replica moves there: make room, or decommission the node"
     if is_half_silent(catalog, survey):
         yield "half of the nodes or more are silent, so none is replaced: start them, or decommission them"
     else:
@@ -98,4 +102,18 @@ def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
         yield (
             f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and are lost "
             "together: add nodes on other hosts"
+        )
+
+
+def _majority_notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
+    """Yield a note if shards wait for silent nodes, which no repair can replace."""
+    awaited = []
+    for placement in catalog.placements.values():
+        silent = [node for node in placement.settled_voters if node not in survey.reports]
+        if 2 * len(silent) >= len(placement.settled_voters) and survey.leader(placement) is None:
+            awaited.append(silent)
+    if awaited:
+        yield (
+            f"{len(awaited)} of {len(catalog.placements)} shards have no majority, and can't be repaired or moved: "
+            f"start {', '.join(sorted(set().union(*awaited)))}"
         )

@@ -3,6 +3,8 @@
 It remembers nothing. After a crash the next leader compares its log with the catalog again.
 """
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from aegis_replication.consensus.changes import AddLearner, MemberChange, Remove, Replace
@@ -71,17 +73,22 @@ def has_settled(raft: Raft, placement: Placement) -> bool:
     )
 
 
-def hand_to_wanted_leader(raft: Raft, placement: Placement) -> bool:
-    """Begin to hand over to the node that should lead, if that has caught up. Returns whether it began."""
-    role = raft.current_role
-    if not isinstance(role, Leader) or not has_settled(raft, placement):
+def hand_to_wanted_leader(raft: Raft, catalog: Catalog) -> bool:
+    """Begin to hand over to the node that should lead, if that has caught up. Returns whether it began.
+
+    A node that is drained or leaves takes any voter that is up, and waits for no move.
+    """
+    role, placement = raft.current_role, catalog.placements[raft.group]
+    if not isinstance(role, Leader) or not _may_change(raft):
         return False
-    target = placement.shard.voters[0]
-    progress = role.replication.progress.get(target)
-    if progress is None or not progress.has_caught_up:
-        return False
-    try:
-        raft.transfer(target)
-    except ChangeRefused:
-        return False
-    return True
+    voters = placement.shard.voters
+    targets = [node for node in voters if catalog.nodes[node].state == "up"] or [*voters[:1]]
+    if catalog.nodes[raft.node].state == "up":
+        targets = targets[:1] if has_settled(raft, placement) else []
+    for target in targets:
+        progress = role.replication.progress.get(target)
+        if progress is not None and progress.has_caught_up:
+            with suppress(ChangeRefused):
+                raft.transfer(target)
+                return True
+    return False

@@ -5,6 +5,7 @@ from typing import Final
 
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.planning import Move
 from aegis_replication.shard.reports import ReplicaReport, Report
 
 ANSWER_PERIODS: Final = 5
@@ -14,7 +15,7 @@ ANSWER_PERIODS: Final = 5
 class Survey:
     """The reports that came during one leadership. A new leader knows none, and counts all silences from 0."""
 
-    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "reports", "period_ms")
+    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "last_plan", "reports", "period_ms")
 
     def __init__(self, period_ms: float, now_ms: float) -> None:
         self.period_ms, self._now_ms = period_ms, now_ms
@@ -24,6 +25,8 @@ class Survey:
         self._heard_ms: dict[NodeId, float] = {}
         # The last report of each node that answers.
         self.reports: dict[NodeId, Report] = {}
+        # The arguments of the last plan, and its moves. They seldom change, and a large plan takes milliseconds.
+        self.last_plan: tuple[object, list[Move]] = (None, [])
 
     def tick(self, now_ms: float, members: Collection[NodeId]) -> None:
         """Let time pass, and forget the reports of nodes that are silent or no members."""
@@ -46,6 +49,10 @@ class Survey:
     def silent_ms(self, node: NodeId) -> float:
         """Return for how long `node` has sent no report."""
         return self.age_ms - self._heard_ms.get(node, 0.0)
+
+    def has_room(self, node: NodeId) -> bool:
+        """Whether `node` answers, and its disk isn't full."""
+        return node in self.reports and not self.reports[node].is_full
 
     def replica(self, node: NodeId | None, shard: GroupId) -> ReplicaReport | None:
         """Return what `node` says of its replica of `shard`; None if it has none or doesn't answer."""
