@@ -89,7 +89,9 @@ class Manager:
                 raise ChangePending("the catalog's leader is new or busy: ask again in a moment")
             staying = members.members.difference(nodes, members.promotions.values())
             for node in nodes:
-                orders.check_removal(node, staying, self._catalog, self._survey)
+                told = self._home.raft.introductions.get(node)
+                is_down = told is None or told.incarnation != members.incarnations.get(node, told.incarnation)
+                orders.check_removal(node, staying, self._catalog, self._survey, is_down=is_down)
 
     # --- deciding ---
 

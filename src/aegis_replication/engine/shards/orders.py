@@ -108,11 +108,13 @@ def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
     return [*removed, added] if is_wiped else removed
 
 
-def check_removal(node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: Survey) -> None:
+def check_removal(node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: Survey, *, is_down: bool) -> None:
     """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
     left = staying.intersection(survey.reports)
     for shard in catalog.held_by(node):
         placement = catalog.placements[shard]
+        if is_down and node not in placement.settled_voters and survey.leader(placement) in left:
+            continue  # the target of a move, and the shard is led without it
         for voters in (placement.settled_voters, placement.shard.voters):
             if node in voters and 2 * len(left.intersection(voters).difference(placement.wiped)) <= len(voters):
                 raise WouldLoseQuorum(
