@@ -117,6 +117,8 @@ class ShardFaults:
     def add_node(self) -> None:
         """Have a new node join, or one that has left, with the directory that it had."""
         cluster = self._cluster
+        if self._random.random() < 0.2:  # the newcomer may be sent this snapshot
+            self._rot.rot_sent(self._random)
         outside = sorted(set(cluster.nodes) - cluster.members.members - self._lost)
         if outside and self._random.random() < 0.5:
             self._ask("node_added", cluster.joining(self._random.choice(outside)))

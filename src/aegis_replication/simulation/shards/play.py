@@ -45,7 +45,7 @@ class ShardedPlay:
         random = Random(f"{seed}/shards")
         plan = self.plan = _draw_plan(random)
         clock_plan = _draw_clock_plan(random)
-        transfer_plan = transfers.draw_transfer_plan(random) if random.random() < 0.4 else TransferPlan()
+        transfer_plan = transfers.draw_transfer_plan(random) if random.random() < 0.6 else TransferPlan()
         sharding = Sharding(
             shard_count=shards,
             replication_factor=min(plan.nodes, random.choice((3, 3, 3, 3, 3, 3, 3, 1, 2, 5))),

@@ -1,0 +1,74 @@
+"""Simulated runs with shards keep every promise, repeat exactly, and notice a mistake."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_replication.errors import InvalidArgument, InvariantBroken
+from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.map import Shard
+from aegis_replication.simulation import Report, load_recording, replay, run, run_many, save_recording
+from aegis_replication.simulation.checkers.catalog import CatalogChecker
+from aegis_replication.simulation.run import combine
+
+SMOKE = {1: 3, 2: 8, 4: 8}  # by seed: how many shards
+
+
+@pytest.fixture(scope="module")
+def played() -> dict[int, Report]:
+    return {seed: run(seed, shards=shards) for seed, shards in SMOKE.items()}
+
+
+def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report]) -> None:
+    report = combine(played)
+
+    assert report.is_good, "\n\n".join(map(str, report.failures))
+    assert report.moves
+    assert report.faults["replica_freed"]
+    assert report.operations_acknowledged > 100
+
+
+def test_the_command_plays_the_same_run_in_another_process(played: dict[int, Report]) -> None:
+    arguments = ["simulate", "--shards", "3", "--seed", "1", "-o", "json"]
+    command = [sys.executable, "-m", "aegis_replication.cli.main", *arguments]
+
+    done = subprocess.run(command, env={**os.environ, "PYTHONHASHSEED": "4242"}, capture_output=True, check=True)
+
+    said = json.loads(done.stdout)
+    assert (said["shards"], said["trace_digest"]) == (3, combine({1: played[1]}).trace_digest)
+
+
+def test_a_mistake_is_found_and_its_recording_plays_it_again(tmp_path: Path) -> None:
+    report = run_many(range(20), mutant="freed_before_settled", workers=1, stop_at_first=True)
+    save_recording(tmp_path / "run.json", report)
+
+    again = replay(load_recording(tmp_path / "run.json"))
+
+    assert again == report.failures[0]
+    assert again.invariant == "a replica that counts is never freed"
+
+
+@pytest.mark.parametrize(
+    ("change", "promise"),
+    [({"end": b"m"}, "each token is covered once"), ({"voters": ("a", "d", "e")}, "no plan takes a majority")],
+)
+def test_a_wrong_revision_is_noticed(change: dict[str, object], promise: str) -> None:
+    checker, shard = CatalogChecker(), Shard(2, voters=("a", "b", "c"))
+    checker.on_applied("a", Catalog(1, placements={2: Placement(shard, shard.voters)}))
+
+    with pytest.raises(InvariantBroken, match=promise):
+        checker.on_applied("a", Catalog(2, placements={2: Placement(replace(shard, **change), shard.voters)}))
+
+
+@pytest.mark.parametrize(
+    ("shards", "machine", "said"),
+    [(0, None, "give 1 to 256"), (257, None, "give 1 to 256"), (8, "shop:Inventory", "can't be sharded")],
+)
+def test_impossible_shards_are_refused(shards: int, machine: str | None, said: str) -> None:
+    with pytest.raises(InvalidArgument, match=said):
+        run_many([1], shards=shards, machine=machine)
