@@ -111,7 +111,7 @@ def test_no_words_print_help(aegis):
 def test_version_names_the_formats_it_speaks(aegis):
     assert aegis("--version").out == f"{__version__}\n"
     assert __version__ in aegis("version").out
-    assert aegis("version", "-o", "json").json["protocol_highest"] == 1
+    assert aegis("version", "-o", "json").json["protocol_highest"] == 2
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,8 @@ class Model:
     def _may_be(self, group: GroupId, of: RecoveredGroup | None, found: RecoveredGroup | None) -> bool:
         if of == found:
             return True
+        if of is None and found == RecoveredGroup(HardState(), NOTHING, []):
+            return True  # a shard with an unfinished snapshot alone is told as empty, so that it can be freed
         if found is None or found.snapshot is None or found.snapshot not in self.named.get(group, []):
             return False
         of = of or RecoveredGroup(HardState(), NOTHING, [])
