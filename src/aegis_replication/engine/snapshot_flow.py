@@ -25,6 +25,7 @@ class SnapshotFlow:
         "_patience_ms",
         "_raft",
         "_restore_pieces",
+        "least_index",
         "received_bytes",
         "restoring",
         "sending",
@@ -49,6 +50,8 @@ class SnapshotFlow:
         self._restore_pieces = restore_pieces
         # The snapshot that is taking the machine's place, step by step; None while there is none.
         self.restoring = restoring
+        # No snapshot is taken of an earlier state than that after this entry.
+        self.least_index = 0
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
         self.received_bytes = 0
         # How long a transfer may stand still, its connection lost perhaps, and still keep the snapshot that it sends.
@@ -68,7 +71,7 @@ class SnapshotFlow:
         """
         commands = self._commands
         is_idle = not self.snapshots.is_saving and self.restoring is None and not commands.unapplied
-        if is_idle and not self._raft.repair.lacks_state and not commands.halted:
+        if is_idle and commands.applied >= self.least_index and not self._raft.repair.lacks_state and not commands.halted:
             self.snapshots.save(self._machine, commands.applied, effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:

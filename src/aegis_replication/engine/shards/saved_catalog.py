@@ -19,6 +19,7 @@ class SavedCatalog:
     def __init__(self, home: Replica, damaged_index: LogIndex) -> None:
         """`damaged_index` is where a damaged snapshot ends. The node may have acted on it: nothing older is shown."""
         self._home, self._damaged_index = home, damaged_index
+        home.snapshot_flow.least_index = damaged_index  # a restart would believe an earlier snapshot
         self.catalog = Catalog()
         # The revision that waits for its snapshot; `catalog` itself if none does.
         self._unsaved = self.catalog
