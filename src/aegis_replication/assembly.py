@@ -23,6 +23,7 @@ from aegis_replication.node.cluster_kind import ask_if_sharded
 from aegis_replication.node.figures import node_figures
 from aegis_replication.observability.metrics import Figure
 from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.member_programs import describe_commands
@@ -233,7 +234,7 @@ def make_introduction(
         priority=raft.priority,
         format_highest=raft.format_highest,
         features=wire.FEATURES,
-        commands=describe_commands(machine),
+        commands=describe_commands(shard_machine() if storage.identity.is_sharded else machine),
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
         sharding=founding.describe() if founding else "",

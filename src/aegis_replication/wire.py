@@ -31,13 +31,13 @@ from aegis_replication.consensus.messages import (
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
-from aegis_replication.shard.reports import Report
+from aegis_replication.shard.reports import Report, Settle
 
 PROTOCOL_LOWEST: Final = 1
 PROTOCOL_SHARDED: Final = 2  # the lowest that nodes of a sharded cluster speak, so that older programs stop at once
 PROTOCOL_HIGHEST: Final = 2
 
-PeerMessage: TypeAlias = Message | Report
+PeerMessage: TypeAlias = Message | Report | Settle
 
 MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
 LENGTH: Final = Layout("<I")
@@ -254,6 +254,7 @@ _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
     StateWanted: _small_encoder(STATE_WANTED),
     StateDigest: _small_encoder(STATE_DIGEST),
     Report: _small_encoder(NODE_MESSAGE),
+    Settle: _small_encoder(NODE_MESSAGE),
 }
 
 
@@ -340,7 +341,7 @@ _DECODERS: dict[int, Callable[[bytes], tuple[GroupId, Message]]] = {
     ENTRIES_LACKED: _small_decoder(EntriesLacked),
     STATE_WANTED: _small_decoder(StateWanted),
     STATE_DIGEST: _small_decoder(StateDigest),
-    NODE_MESSAGE: _small_decoder(Report),
+    NODE_MESSAGE: _small_decoder(Report | Settle),
 }
 
 MESSAGE_KINDS: Final = frozenset(_DECODERS)

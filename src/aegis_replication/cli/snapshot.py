@@ -14,9 +14,11 @@ from aegis_replication.consensus.configuration import decode_configuration
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication.log import SnapshotMeta
+from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, KeyValue, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
+from aegis_replication.state_machine.two_phase import IGNORING_LOCKS
 from aegis_replication.storage.backup_file import BackupReader, is_backup
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection, SnapshotView
@@ -146,9 +148,9 @@ def _facts(
     machine, sessions = machine_of(first)
     keys: int | None = None
     if machine == KeyValueMachine().kind:
-        restored = SessionMachine(KeyValueMachine())
+        restored = shard_machine()  # which reads the snapshots of unsharded clusters, too
         restored.restore(chain((first,), pieces))
-        keys = restored.query(encode_query(Count()))
+        keys = restored.query(IGNORING_LOCKS + encode_query(Count()))
     else:
         for _ in pieces:
             pass
@@ -170,7 +172,7 @@ def _facts(
 
 
 def _print(pieces: Iterable[bytes], output: str) -> None:
-    machine = SessionMachine(KeyValueMachine())
+    machine = shard_machine()
     machine.restore(pieces)
     rows: Iterator[dict[str, Any]]
     if output == "table":
@@ -189,6 +191,6 @@ def _print(pieces: Iterable[bytes], output: str) -> None:
 def _items(machine: SessionMachine) -> Iterator[KeyValue]:
     start: bytes | None = b""
     while start is not None:
-        items, start = machine.query(encode_query(Range(start, None, KEYS_PER_REPLY_MAX)))
+        items, start = machine.query(IGNORING_LOCKS + encode_query(Range(start, None, KEYS_PER_REPLY_MAX)))
         for key, value, version in items:
             yield KeyValue(key, value, version)

@@ -16,6 +16,7 @@ from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_r
 from aegis_replication.engine.snapshots import Snapshots
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.engine.stamps import StampClock
+from aegis_replication.engine.waits import LockWaits
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.ids import LogIndex, Term
 from aegis_replication.log import Entry, Kind
@@ -50,6 +51,7 @@ class Commands:
         "_snapshots",
         "_stamp_clock",
         "_waiting",
+        "_waits",
         "applied",
         "halted",
         "intake",
@@ -69,7 +71,9 @@ class Commands:
         now_ms: float,
         snapshots: Snapshots,
         comparison: StateComparison,
+        waits: LockWaits | None,
     ) -> None:
+        self._waits = waits
         self._raft, self._machine, self._limits = raft, machine, limits
         self._snapshots, self._comparison = snapshots, comparison
         self.intake = Intake(raft, limits)
@@ -164,7 +168,10 @@ class Commands:
             unapplied.popleft()
             waiting = self._waiting.pop(entry.index, None) if self._waiting else None
             if results and waiting is not None and waiting.term == entry.term:
-                reply_results(waiting.callers, results, effects.replies)
+                if self._waits is None:
+                    reply_results(waiting.callers, results, effects.replies)
+                else:
+                    self._waits.answer(entry, waiting.callers, results, effects.replies)
             self._stamp_clock.advance(now_ms, entry.stamp >> 16)
             self._snapshots.on_applied(entry)
             self.applied = entry.index

@@ -39,7 +39,7 @@ from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.engine.stamps import SteadyWallClock
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.ids import GroupId, NodeId
-from aegis_replication.shard.reports import Report
+from aegis_replication.shard.reports import Report, Settle
 
 _ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE)
 
@@ -294,7 +294,7 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if not isinstance(event.message, Report) and (replica := self._replica(event.group)):
+        if not isinstance(event.message, (Report, Settle)) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:

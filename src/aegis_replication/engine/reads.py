@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
+from math import inf
 from typing import Final, TypeAlias
 
 from aegis_replication import wire
@@ -10,9 +11,12 @@ from aegis_replication.consensus.raft import Raft
 from aegis_replication.engine.effects import Effects, LeasedReplies
 from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid, reply_results
 from aegis_replication.engine.spec import ReplicaLimits
+from aegis_replication.engine.waits import LockWaits, Waiter
 from aegis_replication.errors import InvalidArgument, NotLeader, ProtocolError
 from aegis_replication.ids import LogIndex
 from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.participant import is_locked
+from aegis_replication.state_machine.two_phase import IGNORING_LOCKS
 
 Query: TypeAlias = tuple[Caller, bytes]
 """Who asks, and the query as the machine reads it."""
@@ -42,12 +46,14 @@ class Reads:
         "_limits",
         "_machine",
         "_raft",
+        "_waits",
         "is_waiting",
         "leased",
         "ready",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits) -> None:
+    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits, waits: LockWaits | None) -> None:
+        self._waits = waits
         self._raft, self._machine, self._limits = raft, machine, limits
         # Reads of this turn, which Raft doesn't know yet: those for the leader alone, and those for any replica.
         self._leader_only: list[Query] = []
@@ -89,6 +95,8 @@ class Reads:
                 age_ms, query = wire.decode_read(body)
             except ProtocolError as error:
                 raise InvalidArgument(str(error)) from None
+            if age_ms == wire.ANY_AGE_MS and self._waits is not None:
+                query = IGNORING_LOCKS + query
             if age_ms:
                 self._bounded.append((age_ms, (caller, query)))
             else:
@@ -103,6 +111,16 @@ class Reads:
         self.is_waiting = True
         self._count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
+
+    def resume(self, waiter: Waiter) -> None:
+        """Serve a read next that has waited for a lock. It was confirmed before, and any later state may answer it."""
+        queries = [(waiter.caller, waiter.body)]
+        if waiter.lease_ms == inf:
+            self.ready.appendleft((0, queries))
+        else:
+            self.leased.appendleft((0, waiter.lease_ms, queries))
+        self._count += 1
+        self._bytes += len(waiter.body)
 
     def _forget(self, queries: Sequence[Query]) -> list[Caller]:
         """Count `queries` no longer, and return who asked them."""
@@ -196,27 +214,38 @@ class Reads:
     ) -> int:
         """Answer reads whose replies are good only until `until_ms`; returns what is left of `left_bytes`."""
         replies: list[Reply] = []
-        served, left_bytes = self._serve(queries, replies, left_bytes)
+        served, left_bytes = self._serve(queries, replies, left_bytes, until_ms)
         effects.leased.append(LeasedReplies(self._raft.group, until_ms, queries[:served], replies))
         if served < len(queries):
             self.leased.appendleft((index, until_ms, queries[served:]))
         return left_bytes
 
-    def _serve(self, queries: Sequence[Query], replies: list[Reply], left_bytes: int) -> tuple[int, int]:
-        """Answer queries until `left_bytes` are used up; returns how many were answered, and the bytes left."""
-        query, served = self._machine.query, 0
+    def _serve(
+        self, queries: list[Query], replies: list[Reply], left_bytes: int, until_ms: float = inf
+    ) -> tuple[int, int]:
+        """Answer queries until `left_bytes` are used up; returns how many were answered, and the bytes left.
+
+        Those that go to wait for a lock are removed from `queries`.
+        """
+        query, waits, served = self._machine.query, self._waits, 0
+        waiting: list[int] = []
         for caller, body in queries:
             try:
                 result = query(body)
             except InvalidArgument as error:
                 replies.append(reply_invalid(caller, error))
             else:
+                if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
+                    waiting.append(served + len(waiting))
+                    continue
                 reply_results((caller,), (result,), replies)
             served += 1
             left_bytes -= _REPLY_BYTES + len(replies[-1][1])
             if left_bytes <= 0:
                 break
-        self._forget(queries[:served])
+        self._forget(queries[: served + len(waiting)])
+        for position in reversed(waiting):
+            del queries[position]
         return served, left_bytes
 
     # --- reads that this replica can't answer ---

@@ -22,6 +22,7 @@ from aegis_replication.engine.snapshot_flow import SnapshotFlow
 from aegis_replication.engine.snapshot_sending import Pace, SnapshotSending
 from aegis_replication.engine.snapshots import Snapshots
 from aegis_replication.engine.spec import GroupSpec
+from aegis_replication.engine.waits import LockWaits
 from aegis_replication.errors import (
     ChangePending,
     ChangeRefused,
@@ -33,6 +34,7 @@ from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING
 from aegis_replication.state_machine.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.participant import intents_of
 
 
 class Replica:
@@ -64,6 +66,7 @@ class Replica:
         "sending",
         "snapshot_flow",
         "snapshots",
+        "waits",
         "wall_ms",
     )
 
@@ -122,7 +125,10 @@ class Replica:
         # The other version of Python on each node that was warned of.
         self._warned_pythons: dict[NodeId, str] = {}
         self.on_introduction(node, spec.introduction)
-        self.reads = Reads(self.raft, self.machine, spec.limits)
+        # The requests that wait for the locks of transactions; None unless the group is a shard.
+        intents = intents_of(self.machine)
+        self.waits = None if intents is None else LockWaits(intents)
+        self.reads = Reads(self.raft, self.machine, spec.limits, self.waits)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms)
@@ -137,6 +143,7 @@ class Replica:
             now_ms=now_ms,
             snapshots=self.snapshots,
             comparison=self.comparison,
+            waits=self.waits,
         )
         self.intake, self.proposals = self.commands.intake, self.commands.proposals
         self.snapshot_flow = SnapshotFlow(
@@ -217,6 +224,8 @@ class Replica:
         if self.full:
             self.proposals.refused += 1
             effects.replies.append(self._no_room(caller))
+            return
+        if self.waits is not None and self.waits.waiters and self.waits.hold_back(caller, body, effects.replies):
             return
         if reason := self.intake.add(body, caller, self.commands.applied):
             effects.replies.append(reply_error(caller, wire.OVERLOADED, reason))
@@ -310,6 +319,8 @@ class Replica:
         self._advance_machine(effects)
         # Requests are answered after entries were applied, since that is what most of them wait for.
         self._answer_waiting(effects)
+        if self.waits is not None and self.waits.waiters:
+            self._resume_waiters(self.waits, effects)
         self._note_members(effects)
         self._serve_reads(output, effects)
         return self._has_more()
@@ -369,6 +380,16 @@ class Replica:
                 self.snapshot_flow.save(effects)
         if self.administration.is_waited_for:
             self.administration.answer_done(effects.replies)
+
+    def _resume_waiters(self, waits: LockWaits, effects: Effects) -> None:
+        """Try the requests again that need wait no longer for a lock."""
+        for waiter in waits.take_ready(effects.replies):
+            if waiter.is_read:
+                self.reads.resume(waiter)
+            elif self.full:
+                effects.replies.append(self._no_room(waiter.caller))
+            elif reason := self.intake.add(waiter.body, waiter.caller, self.commands.applied):
+                effects.replies.append(reply_error(waiter.caller, wire.OVERLOADED, reason))
 
     def _note_members(self, effects: Effects) -> None:
         """Tell the host of new members and of a new configuration."""
@@ -433,6 +454,8 @@ class Replica:
         replies.extend(self.not_leader(caller) for caller in self.backups.give_up())
         self.commands.abandon_entries(effects)
         replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
+        if self.waits is not None:
+            replies.extend(self.not_leader(waiter.caller) for waiter in self.waits.take_all())
         self.sending.stop()
 
     def close(self, effects: Effects) -> None:

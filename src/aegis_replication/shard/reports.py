@@ -27,3 +27,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
     site: Site = Site()
     may_lead: bool = True  # False with priority 0
     is_full: bool = False
+
+
+class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A command that settles transactions, on its way to the leader of the shard that its packet names."""
+
+    command: bytes  # an encoded Decide, Resolve or Forget
+    hops: int = 2  # how often it may still be sent on: to a node that holds the shard, and from there to its leader

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.state_machine.participant import Participant
+from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
 
 _SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
 _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
@@ -84,8 +84,15 @@ def catalog_of(machine: Any) -> Catalog:
     return catalog
 
 
-def shard_machine(limits: KeyValueLimits | None = None) -> SessionMachine:
+def shard_machine(
+    limits: KeyValueLimits | None = None, *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS
+) -> SessionMachine:
     """Return a new machine for a shard. It keeps fewer results than that of a single group: a node has many."""
-    return SessionMachine(
-        KeyValueMachine(limits), result_bytes_max=_SESSION_RESULT_BYTES, all_result_bytes_max=_SHARD_RESULT_BYTES
+    machine: SessionMachine = SessionMachine(
+        Participant(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote)),
+        sessions_max=sessions_max,
+        idle_ms=idle_ms,
+        result_bytes_max=_SESSION_RESULT_BYTES,
+        all_result_bytes_max=_SHARD_RESULT_BYTES,
     )
+    return machine

@@ -74,7 +74,7 @@ _LINES_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
 class KeyValueMachine:
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log."""
 
-    __slots__ = ("_limits", "_frozen", "_items", "_keys", "_queries", "_revision", "handlers", "kind")
+    __slots__ = ("_limits", "_frozen", "_items", "_keys", "_queries", "_revision", "_writes", "handlers", "kind")
 
     def __init__(self, limits: KeyValueLimits | None = None) -> None:
         self.kind = KEYS_AND_VALUES
@@ -86,7 +86,7 @@ class KeyValueMachine:
         self._frozen = FrozenMaps()
         # How many commands have written something. Only rises. Invariant: no item's version is higher.
         self._revision = 0
-        self.handlers: Mapping[type, Callable[[Any], Any]] = {
+        self._writes: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
             Delete: self._delete,
             Take: self._take,
@@ -95,6 +95,7 @@ class KeyValueMachine:
             DeleteRange: lambda command: first_step(self._delete_range(command)),
             Batch: lambda command: first_step(self._batch(command)),
         }
+        self.handlers: Mapping[type, Callable[[Any], Any]] = self._writes
         self._queries: dict[type, Callable[[Any], Any]] = {
             Get: self._get,
             GetMany: self._get_many,
@@ -209,8 +210,8 @@ class KeyValueMachine:
             self._revision += 1
         return removed
 
-    def _batch(self, command: Batch) -> Steps:
-        """Carry out all operations or none, in steps."""
+    def _batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
+        """Carry out all operations or none, in steps. A trial takes its writes back, but uses their version up."""
         for position, condition in enumerate(command.conditions):
             if not self._holds(condition):
                 return BatchResult(False, (), position)
@@ -225,7 +226,7 @@ class KeyValueMachine:
             else:
                 key: bytes = operation.key  # type: ignore[union-attr]
                 undo.append((key, self._items.get(key)))
-                result = self.handlers[type(operation)](operation)
+                result = self._writes[type(operation)](operation)
             wrote = wrote or self._revision > before
             if type(result) is Failure or (type(result) is Swap and not result.succeeded):
                 yield from self._undo(undo)  # the revision is `before` again, since a failed operation writes nothing
@@ -235,6 +236,8 @@ class KeyValueMachine:
             if not len(results) % STEP_KEYS:
                 yield STEP_KEYS
         self._revision = before + wrote
+        if is_trial:
+            yield from self._undo(undo)
         return BatchResult(True, tuple(results))
 
     def _undo(self, undo: "_Undo") -> Steps:

@@ -119,7 +119,7 @@ class _Session:
     def __init__(self, used: int) -> None:
         # The lowest sequence whose answer the client still waits for. Only rises.
         self.floor = 0
-        # The results of its commands, by sequence. Invariant: floor <= sequence < floor + WINDOW.
+        # The results of its commands, by sequence. Invariant: floor <= sequence < floor + WINDOW, or it was closed.
         self.results: dict[int, Any] = {}
         # The stamp of the last entry that used this session. Only rises.
         self.used = used
@@ -341,6 +341,17 @@ class SessionMachine:
         session.used = stamp
         self._sessions.move_to_end(name)
         return WINDOW
+
+    def close_sequence(self, name: SessionId, sequence: int, result: Any) -> None:
+        """Let no command be carried out under `sequence` from now on: unless one was, it is answered with `result`.
+
+        A sequence above the window is closed, too, since the window will reach it. One below the floor, or of a
+        forgotten session, is refused for ever anyway.
+        """
+        session = self._sessions.get(name)
+        if session is not None and sequence >= session.floor and sequence not in session.results:
+            session.results[sequence] = result
+            self.result_bytes += session.weigh(sequence)
 
     def _forget_idle(self, stamp: int) -> Steps:
         """Forget the sessions that were not used for too long before `stamp`."""

@@ -28,12 +28,13 @@ from aegis_replication.engine.shards.gathering import Gathering
 from aegis_replication.engine.shards.manager import Manager
 from aegis_replication.engine.shards.requests import ShardRequests
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
+from aegis_replication.engine.shards.settler import Settler
 from aegis_replication.engine.shards.specs import ShardOptions, shard_introduction, shard_spec
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
-from aegis_replication.shard.reports import ReplicaReport, Report
+from aegis_replication.shard.reports import ReplicaReport, Report, Settle
 from aegis_replication.state_machine.commands import Stats, encode_query
 
 _PAUSE_PERIODS: Final = 10
@@ -64,6 +65,7 @@ class ShardedEngine(ReplicationEngine):
         "_room",
         "_period_ms",
         "_saved",
+        "_settler",
         "freeing",
         "manager",
     )
@@ -97,6 +99,7 @@ class ShardedEngine(ReplicationEngine):
         self._introductions: dict[NodeId, Introduction] = {}
         # By shard: when this node may try again to hand it over to its wanted leader.
         self._handover_ms: dict[GroupId, float] = {}
+        self._settler = Settler(self.home, self.replicas, self._replica, self._saved, random)
         self._gathering = Gathering()
         self._room = RoomChanged(None)
         self._is_leaving = False
@@ -111,13 +114,18 @@ class ShardedEngine(ReplicationEngine):
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(super().deadline_ms, self._next_period_ms, self._gathering.due_ms)
+        return min(super().deadline_ms, self._next_period_ms, self._gathering.due_ms, self._settler.due_ms)
 
     def take_effects(self) -> Effects:
-        """Give the gathered commands to their shards if they are due, and return all that the host is to do now."""
+        """Pass on gathered commands and settle transactions when due; return all that the host is to do now."""
         if self.now_ms >= self._gathering.due_ms:
             self._take_gathered()
-        return super().take_effects()
+        if self.now_ms >= self._settler.due_ms:
+            self._settler.look(self.now_ms, self._effects)
+        effects = super().take_effects()
+        if self._settler.pending:
+            self._settler.take_replies(effects)
+        return effects
 
     def _take_gathered(self) -> None:
         """Give the gathered commands to their shards."""
@@ -129,6 +137,7 @@ class ShardedEngine(ReplicationEngine):
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
         """Go on with the shards whose members have changed, and with all of them in a new period or revision."""
+        self._settler.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
             if replica.has_new_members and replica is not self.home:
@@ -237,10 +246,12 @@ class ShardedEngine(ReplicationEngine):
             self._replica(CATALOG_GROUP)
 
     def _on_received(self, event: Received) -> None:
-        """Give a report to the manager, and another message to the replica of its group."""
+        """Give a report to the manager, a Settle to the settler, and another message to the replica of its group."""
         source, message, replica = event.source, event.message, self._replica(event.group)
         if isinstance(message, Report):
             self.manager.on_report(source, message)
+        elif isinstance(message, Settle):
+            self._settler.on_message(event.group, message, self._effects)
         elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
             return
         elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):

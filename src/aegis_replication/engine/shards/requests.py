@@ -1,6 +1,6 @@
 """Requests to a node of a sharded cluster: each is checked against the shard map before a replica gets it."""
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,12 +16,16 @@ from aegis_replication.management import Routes, decode_management
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import Command, keys_of
+from aegis_replication.state_machine.two_phase import Commit, Decide, Prepare, anchor_of, place_of
 
 NO_BACKUP: Final = (
     "a sharded cluster has no backup yet: copy its keys with `aegis export`, and back with `aegis import`"
 )
 
-_COMMAND: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, int, int, Command | None])
+_COMMAND: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int, Command | Prepare | Commit | Decide | None]
+)
+_TWO_PHASE: Final = frozenset((Prepare, Commit, Decide))
 
 
 class ShardRequests:
@@ -94,9 +98,28 @@ class ShardRequests:
         """Raise InvalidCommand if a command names a key of another shard: no reader would find it here."""
         assert self._map is not None, "a shard without a map"
         try:
-            body = _COMMAND.decode(command)[3]
+            session, sequence, _, body = _COMMAND.decode(command)
         except UNDECODABLE:
-            return  # the machine says what is wrong
+            return  # it names no keys, or the machine says what is wrong
+        if type(body) in _TWO_PHASE:
+            _check_transaction(body, (shard.id, session, sequence), self._map)
+            body = getattr(body, "part", None)
         for key in () if body is None else keys_of(body):
             if (owner := self._map.shard_for_key(key)) is not shard:
                 raise InvalidCommand(f"key {key[:100]!r} belongs to shard {owner.id}, not {shard.id}: send it there")
+
+
+def _check_transaction(command: Prepare | Commit | Decide, place: tuple[int, bytes, int], shards: ShardMap) -> None:
+    """Raise InvalidCommand if a command, sent to this shard, session and sequence, could not be settled rightly."""
+    shard, session, _ = place
+    if isinstance(command, Prepare):
+        anchor = anchor_of(command.transaction)
+        if not session or anchor <= shard or shards.get(anchor) is None:
+            raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its anchor")
+    elif isinstance(command, Commit):
+        if place_of(command.transaction) != place:
+            raise InvalidCommand("a Commit must have the shard, session and sequence that its transaction's id names")
+        if any(other >= shard or shards.get(other) is None for other in command.others):
+            raise InvalidCommand(f"a Commit in shard {shard} names {command.others[:10]}: name only lower shards")
+    elif any(anchor_of(transaction) != shard for transaction, _ in command.items):
+        raise InvalidCommand(f"shard {shard} is not the anchor of these transactions: send a Decide to their anchor")
