@@ -1,6 +1,6 @@
 """Move money between accounts with transactions: many at once, and not a cent is lost or counted twice.
 
-python examples/bank.py                          a cluster of its own, in memory
+python examples/bank.py                          a cluster of its own with four shards, in memory
 python examples/bank.py aegis://127.0.0.1:7480   yours, such as the one that `aegis demo` starts
 """
 
@@ -36,7 +36,7 @@ async def tour(db: aegis.Client) -> None:
     pairs = [random.sample(ACCOUNTS, 2) for _ in range(200)]
     moved = await asyncio.gather(*(transfer(db, payer, payee, random.randint(1, 50)) for payer, payee in pairs))
 
-    balances = await db.get_many(ACCOUNTS)
+    balances = await db.transact(lambda tx: tx.get_many(ACCOUNTS))  # of one moment, in all shards
     print("all tried:", len(moved), "- some were refused for want of money:", not all(moved))
     print("sum of all accounts:", sum(int(item.value) for item in balances if item is not None))
 
@@ -46,7 +46,7 @@ async def main() -> None:
         async with aegis.connect(sys.argv[1]) as db:
             await tour(db)
     else:
-        async with aegis.LocalCluster(3) as cluster:
+        async with aegis.LocalCluster(3, shards=4) as cluster:
             await tour(cluster.client())
 
 

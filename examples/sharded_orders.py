@@ -13,7 +13,7 @@ CUSTOMERS = ["ada", "bob", "cyd", "dan", "eve", "fay"]
 
 async def place_order(db: aegis.Client, customer: str, item: str) -> None:
     """Store an order under the customer's next number."""
-    tag = "{" + customer + "}"  # keys with the same hash tag are in one shard, so a transaction may use them together
+    tag = "{" + customer + "}"  # keys with the same hash tag are in one shard, where a transaction takes one round
 
     async def work(tx: aegis.Transaction) -> None:
         number = await tx.increment(f"count/{tag}")

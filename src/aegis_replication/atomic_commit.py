@@ -1,7 +1,7 @@
 """Two-phase commit without network, clock or disk: the coordinator's and a participant's side as plain objects.
 
 For resources of a program's own, such as two databases that must change together. Keys of an aegis cluster need none
-of this: `db.transaction()` commits them in one step.
+of this: `db.transaction()` commits them, also across shards.
 
 The program carries the messages, and keeps two rules that make the outcome survive a crash:
 

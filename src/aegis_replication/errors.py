@@ -4,7 +4,8 @@ All are `AegisError`s. After a `Retryable` one the same call may be made again, 
 """
 
 import errno
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -170,12 +171,40 @@ class MemberExists(ChangeRefused):
 # --- calls without an answer ----------------------------------------------------------------------------------------
 
 
-class OutcomeUnknown(AegisError):
-    """No answer to a write came in time. It may have been applied, or may still be: read before you repeat it."""
+class Settled(NamedTuple):
+    """What became of a write whose outcome was unknown. It is true if the write was applied."""
 
-    def __init__(self, what: str, why: str) -> None:
+    is_applied: bool  # False: it has changed nothing, and never will
+    result: Any = None  # what its call would have returned, also of a failed comparison; None if it wasn't carried out
+
+    def __bool__(self) -> bool:
+        return self.is_applied
+
+
+class OutcomeUnknown(AegisError):
+    """No answer to a write came in time. It may have been applied, or may still be: `settle` it before a repeat."""
+
+    def __init__(self, what: str, why: str, settler: Callable[[float | None], Any] | None = None) -> None:
         super().__init__(f"the outcome of {what} is unknown ({why}): read the state before you send it again")
         self.what, self.why = what, why
+        self.settler = settler  # does the work of `settle`; None: nobody can find out
+
+    def settle(self, *, timeout: float | None = None) -> Any:
+        """Find out for good whether a write of keys, a batch or a transaction was applied, and return a Settled.
+
+            if not await error.settle():  # without `await` if the error is from the blocking API
+                await db.increment("visits")
+
+        The client that raised this error must still be open. Raises OutcomeUnknown if the cluster doesn't tell within
+        `timeout` seconds, or can't: it has forgotten the session, or the call was of another kind.
+        """
+        if self.settler is None:
+            raise OutcomeUnknown(self.what, f"{self.why}; it can't be settled")
+        return self.settler(timeout)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let a process pool send the error, without its tie to a client."""
+        return _rebuild, (type(self), self.args, {**self.__dict__, "settler": None})
 
 
 class NotEverywhere(AegisError):

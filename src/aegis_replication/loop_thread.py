@@ -6,7 +6,7 @@ import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, TypeVar
 
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import OutcomeUnknown, Unavailable
 from aegis_replication.forks import belongs_to_parent
 
 T = TypeVar("T")
@@ -59,6 +59,10 @@ class LoopThread:
         running = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:
             return running.result()
+        except OutcomeUnknown as error:
+            if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
+                error.settler = lambda timeout: self.call(settler(timeout))
+            raise
         except BaseException:  # Ctrl-C here ends the work there, too
             running.cancel()
             raise

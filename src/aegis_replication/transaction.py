@@ -102,7 +102,7 @@ class DistributedTransaction:
         """Do `operation` on a key of `shard` and return its result. Writes are carried out at the commit.
 
         `Client.shard_of` tells a key's shard; a cluster without sharding has one, number 1. Raises InvalidArgument if
-        the key is in another shard. The commit raises InvalidCommand if the operations were on several shards.
+        the key is in another shard. One transaction may use any number of shards.
         """
         if hasattr(operation, "key"):
             await self._require_shard(shard, operation.key)

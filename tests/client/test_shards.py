@@ -269,27 +269,6 @@ async def test_a_range_that_is_removed_in_part_says_so(cluster: FakeShards, db: 
 
 
 @story
-async def test_a_batch_over_two_shards_does_nothing(cluster: FakeShards, db: Client) -> None:
-    one, two = cluster.key_in(2), cluster.key_in(3)
-
-    async def write_both(tx: Any) -> None:
-        await tx.put(one, "1")
-        await tx.put(two, "1")
-
-    for attempt in (
-        db.batch().put(one, "1").put(two, "2").commit,
-        db.batch().require(one, expect_version=0).put(two, "2").commit,
-        db.batch().delete_prefix("k").commit,
-        lambda: db.transact(write_both),
-        lambda: db.transaction().get_many([one, two]),
-    ):
-        with pytest.raises(InvalidCommand, match=r"shard.*same hash tag.*without \[sharding\]"):
-            await attempt()
-
-    assert cluster.kinds[wire.COMMAND] == cluster.kinds[wire.QUERY] == 0
-
-
-@story
 async def test_batches_and_transactions_work_within_one_shard(cluster: FakeShards, db: Client) -> None:
     await fill(db, [b"{u}/old/1", b"{u}/old/2"])
     shard, tx = await db.shard_of("{u}"), await TransactionCoordinator(db).begin()

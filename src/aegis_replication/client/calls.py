@@ -33,6 +33,10 @@ from aegis_replication.transport.addresses import is_unreachable
 Refusal: TypeAlias = Callable[[], AegisError]
 """Makes the error that every call raises while a client can't be used. Each call gets one of its own."""
 
+OPEN_SESSION: Final = "open session"
+"""What the call asks that opens a session. It is never sent again once it may have arrived: a copy that came late would
+revive the session after the cluster has forgotten it, and its sequences could be used a second time."""
+
 
 class Sender(Protocol):
     """Decides to which node its calls go, and sends them again if need be: the router of one group."""
@@ -77,6 +81,7 @@ class Call:
         "name",
         "no_room",
         "number",
+        "on_unknown",
         "sender",
         "sequence",
         "session",
@@ -110,6 +115,8 @@ class Call:
         self.is_unsure = False
         # The last refusal if it was for want of room: a full disk, or too many calls that wait already.
         self.no_room: AegisError | None = None
+        # Of a write: called just before it ends with an unknown outcome, while it still has its sequence.
+        self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
 
     def encode_again(self) -> None:
         """Put the session's present floor into the body of a write, before it is sent once more."""

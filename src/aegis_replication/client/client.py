@@ -37,6 +37,7 @@ from aegis_replication.client.replicas import Replicas
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.client.shards import Shards
 from aegis_replication.client.transactions import Transaction
+from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.management import ManagementRequest, ShardOverview, decode_overview, encode_management
@@ -63,6 +64,7 @@ from aegis_replication.state_machine.commands import (
     decode_result,
     text_key,
 )
+from aegis_replication.state_machine.two_phase import parse_id
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
 
@@ -128,7 +130,7 @@ class Client(MembersClient, BackupClient):
     it, counted over all keys; 0 stands for a key that is absent.
 
     In a sharded cluster each shard counts its own versions. A call over several shards is current in each of them, but
-    not of one moment. A batch or transaction must keep to one shard, as keys with one hash tag do: `{user7}/name`.
+    not of one moment. Batches and transactions are atomic over any shards.
 
     Every call takes `timeout=` in seconds; without it, the client's own counts. Until then the client looks for the
     leader, follows it when it changes, and repeats what was refused or lost. No write is applied twice by that.
@@ -138,8 +140,8 @@ class Client(MembersClient, BackupClient):
     * `InvalidArgument`, also in the forms `LimitExceeded` and `InvalidCommand`: correct the arguments.
     * `Unavailable`: no node leads, or none can be reached. The call had no effect.
     * `Overloaded`, `DiskFull`: the nodes had no room for the call until it timed out. It had no effect.
-    * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: read
-      before you repeat it. A write that you cancel yourself is in the same state.
+    * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: its
+      `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
     * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
     """
@@ -223,13 +225,12 @@ class Client(MembersClient, BackupClient):
         seconds = await self._route("get many", timeout)
         return await (self._shards or self._home).get_many(names, where, seconds)
 
-    async def _get_together(
+    async def _get_named(
         self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
     ) -> Found:
-        """Return what the keys `names` hold, for a transaction. Raises InvalidCommand unless they are in one shard."""
+        """Return what the keys `names` hold, for a transaction. Errors call the read `name`."""
         seconds = await self._route(name, timeout)
-        group = self._home if self._shards is None else self._shards.group_of_all(names, name)
-        return await group.get_many(names, reading, seconds, name)
+        return await (self._shards or self._home).get_many(names, reading, seconds, name)
 
     async def delete(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -419,7 +420,7 @@ class Client(MembersClient, BackupClient):
         The result is true if all was done, and its `results` are those of the operations. It is false, and nothing was
         done, if a condition doesn't hold or a CompareAndSet among the operations fails; then `failed` is the position
         of the first of these, with conditions counted before operations, from 0. Raises NotAnInteger, and nothing was
-        done, if an Increment fails. Raises InvalidCommand, and nothing was sent, for keys of several shards.
+        done, if an Increment fails. Over several shards, the failure that is reported need not be the first.
         """
         result: BatchResult = await self._write(Batch(tuple(operations), tuple(conditions)), consistency, timeout)
         return result
@@ -436,7 +437,7 @@ class Client(MembersClient, BackupClient):
         requests may take as long as any call of this client.
         """
         seconds = None if timeout is None else seconds_of(timeout)
-        return Transaction(self._get_together, self._write, timeout=seconds, random=self._random)
+        return Transaction(self._get_named, self._write, timeout=seconds, random=self._random)
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[Result]], *, timeout: float | None = None
@@ -549,6 +550,26 @@ class Client(MembersClient, BackupClient):
             raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
         return decode_overview(await self._request(wire.MANAGE, request, body, self._deadline(timeout)))
 
+    async def unsettled_transactions(
+        self, only: str | None = None, *, timeout: float | None = None
+    ) -> UnsettledTransactions:
+        """Return the transactions over several shards that hold locks or are on record, or `only` the one of this id.
+
+        Each shard names its oldest 1,000 of either kind. Shards that don't answer in time are named in the result.
+        """
+        transaction = None if only is None else parse_id(only)
+        seconds = await self._route("list transactions", timeout)
+        return UnsettledTransactions() if self._shards is None else await self._shards.unsettled(transaction, seconds)
+
+    async def resolve_transaction(self, id: str, *, timeout: float | None = None) -> bool | None:
+        """Settle a transaction now, as leaders do after a second: complete it if it is committed, else abort it.
+
+        Returns whether it is committed; None if no shard holds anything of it any more. Its anchor must have a leader.
+        """
+        transaction = parse_id(id)
+        seconds = await self._route("resolve transaction", timeout)
+        return None if self._shards is None else await self._shards.resolve(transaction, seconds)
+
     # --- the cluster ---
 
     async def status(self, *, timeout: float | None = None) -> tuple[NodeStatus, ...]:
@@ -580,6 +601,8 @@ class Client(MembersClient, BackupClient):
         Calls that still wait raise OutcomeUnknown if they are writes on their way, and Unavailable or DeadlineExceeded
         otherwise.
         """
+        if self._shards is not None:
+            await self._shards.close()
         await self._replicas.close()
         await self._exchange.close()
         if self._on_close is not None:

@@ -14,6 +14,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.client.calls import (
+    OPEN_SESSION,
     UNLOGGED,
     Call,
     Declined,
@@ -25,7 +26,7 @@ from aegis_replication.client.calls import (
 )
 from aegis_replication.client.endpoints import ENDPOINTS_MAX
 from aegis_replication.client.links import Dialer, Link, Links, ignore_error
-from aegis_replication.errors import InvalidArgument, LimitExceeded, Overloaded, Unavailable
+from aegis_replication.errors import InvalidArgument, LimitExceeded, OutcomeUnknown, Overloaded, Unavailable
 from aegis_replication.forks import belongs_to_parent, in_children
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.transport.addresses import is_unreachable
@@ -105,6 +106,9 @@ class Exchange:
         if call.future.done():
             self.end(call)
             return
+        if call.is_unsure and call.asked is OPEN_SESSION:
+            self.fail(call, unanswered(call, "its answer was lost"))
+            return
         call.link = link
         sender = call.sender
         if sender is not None and not sender.patience.timed_call:
@@ -123,6 +127,8 @@ class Exchange:
 
     def fail(self, call: Call, error: Exception) -> None:
         """End a call with an error."""
+        if call.on_unknown is not None and isinstance(error, OutcomeUnknown) and not call.future.done():
+            call.on_unknown(call, error)
         self.end(call)
         if not call.future.done():
             call.future.set_exception(error)

@@ -1,6 +1,6 @@
 """A client's writes and reads in one Raft group, at each consistency level."""
 
-from functools import partial
+from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
 
@@ -32,21 +32,38 @@ class Group:
     Errors call a command or query `name`; "": as it describes itself.
     """
 
-    __slots__ = ("_exchange", "_read_replica", "_voters", "router", "writer")
-
     def __init__(self, exchange: Exchange, replicas: Replicas, locator: Locator, random: Random) -> None:
         self._exchange = exchange
         self.writer = Writer(exchange, locator, random)
+        self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
         self.router = self.writer.router
         self._read_replica = partial(replicas.read, locator)
         self._voters = Voters(self._members, self._read_replica)
+
+    @cached_property
+    def prepare_writer(self) -> Writer:
+        """The writer of Prepare commands. They may wait for locks, and must not fill the window of plain writes."""
+        return self._make_writer()
+
+    @cached_property
+    def commit_writer(self) -> Writer:
+        """The writer of Commit commands. Their sequences wait for other shards, so they too have their own session."""
+        return self._make_writer()
+
+    def is_level_all(self, consistency: str | None) -> bool:
+        """Whether a write of this level must be shown by every voter; None stands for the cluster's default."""
+        return (consistency or self._exchange.consistency_level) == ALL
+
+    async def wait_shown(self, name: str, deadline: float) -> None:
+        """Return when every voter shows all acknowledged writes. Raises NotEverywhere at `deadline`."""
+        await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
 
     async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Send a command and return its result. For the level "all", wait until every voter shows it."""
         call = self.writer.write(command, seconds, name)
         result = decode_result(type(command), await call.future)
         if (consistency or self._exchange.consistency_level) == ALL:
-            await self._voters.wait_shown(call.what, _STATS, call.deadline, is_read=False)
+            await self.wait_shown(call.what, call.deadline)
         return result
 
     async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication import wire
-from aegis_replication.client.calls import Call, no_room_error, reply_text
+from aegis_replication.client.calls import Call, no_room_error, refused, reply_text
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.leadership import Leadership
 from aegis_replication.client.links import Link
@@ -168,7 +168,7 @@ class Router:
                 is_found = False
                 waiting, self._waiting = self._waiting, []
                 for call in waiting:
-                    self._exchange.fail(call, error)
+                    self._exchange.fail(call, refused(call, error) if call.session is not None else error)
             if is_found:
                 self._send_all()
                 return

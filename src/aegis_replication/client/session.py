@@ -1,5 +1,8 @@
 """A client's session: which sequence the next write gets, and up to which one every write has ended."""
 
+from collections.abc import Callable
+from typing import Any
+
 from aegis_replication.ids import SessionId
 
 
@@ -10,11 +13,12 @@ class Session:
     twice is recognised as long as no more are on their way.
     """
 
-    __slots__ = ("_answered", "_window", "floor", "id", "is_open", "next_sequence")
+    __slots__ = ("_answered", "_window", "floor", "id", "is_open", "next_sequence", "on_expired")
 
     def __init__(self, session: SessionId) -> None:
         self.id = session
         self.is_open = False  # whether the cluster knows the session, as far as this client was told
+        self.on_expired: Callable[[Any], None]  # set by its writer; takes a call that was answered SESSION_EXPIRED
         self.next_sequence = 1
         # The lowest sequence whose write still waits. Only rises. Invariant: 1 <= floor <= next_sequence.
         self.floor = 1

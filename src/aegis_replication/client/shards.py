@@ -2,46 +2,56 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from typing import Any, Final
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from typing import Any
 
 from aegis_replication.client.arguments import Result, seconds_until
+from aegis_replication.client.commits import Commits
 from aegis_replication.client.groups import Group
 from aegis_replication.client.levels import QUORUM, READINGS, Reading
 from aegis_replication.client.merging import Merge
-from aegis_replication.errors import AegisError, InvalidCommand, NotEverywhere, OutcomeUnknown
+from aegis_replication.client.unsettled import UnsettledTransactions, find_unsettled
+from aegis_replication.cross_shard.coordinator import divide
+from aegis_replication.errors import (
+    AegisError,
+    InvalidCommand,
+    LimitExceeded,
+    NotEverywhere,
+    OutcomeUnknown,
+    Unavailable,
+)
 from aegis_replication.ids import GroupId
 from aegis_replication.partition.slots import hash_tag
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
+    OPERATIONS_PER_BATCH_MAX,
     Batch,
     Command,
+    Condition,
     Count,
     DeleteRange,
     Keys,
     KeyValue,
+    Operation,
     Page,
     Query,
     Range,
     decode_result,
     prefix_end,
 )
-
-_WAYS_OUT: Final = (
-    "Only keys of one shard can be used atomically, so nothing was written: give them the same hash tag, as in "
-    "{user7}/name and {user7}/mail, or use a cluster without [sharding]"
-)
+from aegis_replication.state_machine.two_phase import TransactionId
 
 
 class Shards:
     """The shards of a cluster as one client uses them. Each part of a result is current by itself."""
 
-    __slots__ = ("_groups", "_map")
+    __slots__ = ("_commits", "_groups", "_map")
 
     def __init__(self, shards: ShardMap, make_group: Callable[[Shard], Group]) -> None:
         self._map = shards  # only its ranges are used, which no move changes
         self._groups = {shard.id: make_group(shard) for shard in shards}
+        self._commits = Commits(self._groups)
 
     # --- which shard ---
 
@@ -53,27 +63,19 @@ class Shards:
         """Return the shard that holds `key`."""
         return self._groups[self._map.shard_for_key(key).id]
 
-    def group_of_all(self, keys: Iterable[bytes], name: str) -> Group:
-        """Return the one shard of `keys`. Raises InvalidCommand, which names the call `name`, if they have several."""
-        owners: dict[GroupId, bytes] = {}
-        for key in keys:
-            owners.setdefault(self.id_of(key), key)
-            if len(owners) > 1:
-                where = " and ".join(f"{each[:60]!r} is in shard {shard}" for shard, each in owners.items())
-                raise InvalidCommand(f"{name}: {where}. {_WAYS_OUT}")
-        return self._groups[next(iter(owners or self._groups))]
-
-    def _group_of_batch(self, batch: Batch, name: str) -> Group:
-        """Return the one shard that a batch is about. Raises InvalidCommand if there are several."""
-        keys = []
-        for part in (*batch.conditions, *batch.operations):
-            if isinstance(part, DeleteRange):
-                if len(self._ids_of_range(part.start, part.end)) > 1:
-                    raise InvalidCommand(f"{name}: the range from {part.start[:60]!r} spans shards. {_WAYS_OUT}")
-                keys.append(part.start)
-            elif hasattr(part, "key"):  # of anything else the shard's leader says what is wrong with it
-                keys.append(part.key)
-        return self.group_of_all(keys, name)
+    def _ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
+        """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
+        if not isinstance(piece, DeleteRange):
+            if not hasattr(piece, "key"):
+                raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
+            return [self.id_of(piece.key)]
+        shards = self._ids_of_range(piece.start, piece.end)
+        if piece.limit and len(shards) > 1:
+            raise InvalidCommand(
+                f"batch: the range from {piece.start[:60]!r} spans shards, so it can't have a limit: leave the limit "
+                "out, or use delete_range()"
+            )
+        return shards
 
     def _ids_of_range(self, start: bytes, end: bytes | None) -> list[GroupId]:
         """Return the shards that may hold keys of a range: only one if all its keys have the same hash tag."""
@@ -84,13 +86,15 @@ class Shards:
 
     # --- reads ---
 
-    async def get_many(self, keys: list[bytes], reading: Reading | None, seconds: float) -> list[KeyValue | None]:
+    async def get_many(
+        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+    ) -> list[KeyValue | None]:
         """Return what `keys` hold, in their order."""
         owners = [self.id_of(key) for key in keys]
         parts: dict[GroupId, list[bytes]] = {}
         for key, shard in zip(keys, owners, strict=True):
             parts.setdefault(shard, []).append(key)
-        found = await _gather({id_: self._groups[id_].get_many(parts[id_], reading, seconds) for id_ in parts})
+        found = await _gather({id_: self._groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
         items = {shard: iter(part) for shard, part in found.items()}
         return [next(items[shard]) for shard in owners]
 
@@ -122,12 +126,23 @@ class Shards:
     # --- writes ---
 
     def write(self, command: Command, consistency: str | None, seconds: float, name: str) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that carries out `command`. Raises InvalidCommand for a batch over several shards."""
+        """Return the coroutine that carries out `command`."""
         if isinstance(command, DeleteRange):
             return self._delete_range(command, consistency, _deadline(seconds))
         if isinstance(command, Batch):
-            return self._group_of_batch(command, name or "batch").write(command, consistency, seconds, name)
+            return self._write_batch(command, consistency, seconds, name)
         return self.group_of(command.key).write(command, consistency, seconds, name)
+
+    def _write_batch(
+        self, batch: Batch, consistency: str | None, seconds: float, name: str
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that carries out a batch: as one command in one shard, else by two-phase commit."""
+        if (count := len(batch.operations) + len(batch.conditions)) > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
+        parts = divide(batch, self._ids_of_piece)
+        if len(parts) > 1:
+            return self._commits.commit(parts, consistency, _deadline(seconds), name or "batch")
+        return self._groups[next(iter(parts or self._groups))].write(batch, consistency, seconds, name)
 
     async def _delete_range(self, command: DeleteRange, consistency: str | None, deadline: float) -> int:
         """Remove the keys of a range shard by shard, and return how many they were."""
@@ -183,6 +198,26 @@ class Shards:
             why = f"at least {removed:,} keys were removed, and {len(failed)} of {len(parts)} shards failed: {reason}"
             raise OutcomeUnknown("delete range", why) from failed[0]
         raise errors[0]
+
+    # --- unsettled transactions ---
+
+    async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
+        """Return the unsettled transactions of all shards, or `only` one."""
+        return await find_unsettled(self._groups, only, seconds)
+
+    async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
+        """Settle a transaction now, and return whether it is committed; None if it was settled already."""
+        deadline = _deadline(seconds)
+        found = await self.unsettled(transaction, seconds / 2)
+        if not found.transactions:
+            if found.silent_shards:
+                raise Unavailable(next(iter(found.silent_shards.values())))
+            return None
+        return await self._commits.settlements.resolve(transaction, found.transactions[0].shards, deadline)
+
+    async def close(self) -> None:
+        """Release the locks of this client's last transactions."""
+        await self._commits.settlements.close()
 
 
 def _has_one_tag(start: object, end: object) -> bool:

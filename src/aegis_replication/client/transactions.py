@@ -72,7 +72,7 @@ class Transaction:
     A block that reads several keys one by one may see one from before and another from after somebody else's
     transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
     `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
-    must be keys of one shard, else it raises InvalidCommand and writes nothing.
+    may be in any shards, but only those of one shard are read at one moment.
     """
 
     __slots__ = (
@@ -120,7 +120,7 @@ class Transaction:
     async def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        Those that this transaction had not read before are of one moment if they fit one reply (about 1 MiB).
+        Those that this transaction had not read before are of one moment if they fit one shard's reply (1 MiB).
         """
         self._require_open()
         names = [text_key(key) for key in several("keys", keys)]

@@ -3,32 +3,38 @@
 import asyncio
 import secrets
 from collections import deque
+from contextlib import suppress
 from random import Random
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.client.calls import Call
+from aegis_replication.client.calls import OPEN_SESSION, Call
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.locators import Locator
 from aegis_replication.client.router import Router
 from aegis_replication.client.session import Session
-from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
-from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, encode_open
+from aegis_replication.client.unknown_writes import UnknownWrite
+from aegis_replication.errors import AegisError, InvalidArgument, OutcomeUnknown, Unavailable
+from aegis_replication.ids import SessionId
+from aegis_replication.state_machine.commands import SESSION_BYTES, Command, encode_command, encode_open
+from aegis_replication.state_machine.two_phase import Commit
 
 
 class Writer:
     """Gives each write a place in a session of its group, and hands it to `router`, which sends the group's reads too.
 
-    The first write opens the session. Another one is opened when the cluster has forgotten it.
+    The first write opens the session. Another one is opened when the cluster has forgotten it. Writers of the same
+    group may share a router.
     """
 
-    __slots__ = ("_exchange", "_opening", "_queue", "_session", "router")
+    __slots__ = ("_exchange", "_on_unknown", "_opening", "_queue", "_session", "router")
 
-    def __init__(self, exchange: Exchange, locator: Locator, random: Random) -> None:
-        self.router = Router(exchange, locator, random, on_session_expired=self._on_session_expired)
+    def __init__(self, exchange: Exchange, locator: Locator, random: Random, router: Router | None = None) -> None:
+        self.router = router or Router(exchange, locator, random, on_session_expired=_tell_writer)
         self._exchange = exchange
+        self._on_unknown = self._close_sequence  # bound once, since every write carries it
         self._session = Session(b"")
         self._opening: Call | None = None  # the call that opens the next session
         # Writes without a place in the session yet, in the order they came. Bounded by the exchange's CALLS_MAX.
@@ -40,7 +46,7 @@ class Writer:
         Errors call the command `name`; "": as it describes itself.
         """
         call = self.router.new_call(wire.COMMAND, command, b"", timeout)
-        call.name = name
+        call.name, call.on_unknown = name, self._on_unknown
         session = self._session
         if session.is_open and session.has_room and not self._queue:
             self._send(call)
@@ -50,8 +56,13 @@ class Writer:
         return call
 
     def _send(self, call: Call) -> None:
-        """Give a write the next sequence of the session, and send it."""
+        """Give a write the next sequence of the session, and send it. A Reservation only takes the sequence."""
         session = self._session
+        if type(call.asked) is Reservation:
+            call.asked.place = session, session.take_sequence()
+            self._exchange.end(call)
+            call.future.set_result(b"")
+            return
         sequence = session.next_sequence
         try:
             call.body = encode_command(session.id, sequence, session.floor, call.asked)
@@ -77,6 +88,12 @@ class Writer:
         if queue:
             self._exchange.call_after_ended(self._send_queued)
 
+    def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
+        """Begin to find out what became of a write of keys, so that `error` can be settled."""
+        if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit):
+            with suppress(AegisError):  # the client is closed
+                error.settler = UnknownWrite(call, self.router).settle
+
     # --- the session ---
 
     def _open_session(self) -> None:
@@ -84,9 +101,10 @@ class Writer:
         if self._opening is not None:
             return
         session = Session(secrets.token_bytes(SESSION_BYTES))
+        session.on_expired = self._on_session_expired
         seconds = self._queue[0].deadline - self._exchange.loop.time()
         self._opening = call = self.router.new_call(
-            wire.COMMAND, "open session", encode_open(session.id), seconds, is_internal=True
+            wire.COMMAND, OPEN_SESSION, encode_open(session.id), seconds, is_internal=True
         )
         call.future.add_done_callback(lambda future: self._on_opened(session, future))
         self.router.send(call)
@@ -98,7 +116,7 @@ class Writer:
             session.open(msgspec.msgpack.decode(future.result(), type=int))
             self._session = session
         except (Unavailable, OutcomeUnknown):
-            pass  # it timed out, and with it the first write; the next one tries again
+            pass  # it timed out or its answer was lost: writes that still wait try again, under another name
         except Exception as error:
             queue, self._queue = self._queue, deque()
             for call in queue:
@@ -114,7 +132,58 @@ class Writer:
             why = "the cluster has forgotten this client's session, and an earlier attempt may have been applied"
             self._exchange.fail(call, OutcomeUnknown(call.what, why))
             return
+        if type(call.asked) is Commit:  # under another sequence it could commit what has been settled as abandoned
+            self._exchange.fail(call, ReservationLost(f"{call.what}: the cluster has forgotten this client's session"))
+            return
         session.on_answered(call.sequence)
         call.session = None
         self._queue.appendleft(call)
         self._exchange.call_after_ended(self._send_queued)
+
+
+def _tell_writer(call: Call) -> None:
+    """Hand a write whose session has expired to the writer of that session."""
+    assert call.session is not None, f"call {call.number} has no session that could expire"
+    call.session.on_expired(call)
+
+
+class ReservationLost(Unavailable):
+    """The session of a reserved sequence has expired. The command that was sent under it had no effect."""
+
+
+class Reservation:
+    """A sequence that is taken before its command is known. If unused, it is given up at the end of a `with` block."""
+
+    __slots__ = ("_writer", "place")
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self.place: tuple[Session, int] | None = None  # from when the sequence is taken until it is used
+
+    async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
+        """Wait for room in an open session, and return that session and the sequence. Errors name the call `name`."""
+        await self._writer.write(self, timeout, name).future
+        assert self.place is not None, f"{name} was given no sequence"
+        return self.place[0].id, self.place[1]
+
+    def write(self, command: Any, timeout: float, name: str) -> Call:
+        """Send a command under the reserved sequence, as `Writer.write` does under the next one."""
+        assert self.place is not None, f"{name} has no sequence"
+        writer, (session, sequence) = self._writer, self.place
+        try:
+            body = encode_command(session.id, sequence, session.floor, command)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise InvalidArgument(f"{name}: {error}") from None
+        call = writer.router.new_call(wire.COMMAND, command, body, timeout, is_internal=True)
+        call.name, call.on_unknown = name, writer._on_unknown
+        call.session, call.sequence, self.place = session, sequence, None
+        writer.router.send(call)
+        return call
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self.place is not None:
+            self.place[0].on_answered(self.place[1])
+            self._writer._send_queued()

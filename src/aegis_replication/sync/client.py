@@ -11,6 +11,7 @@ from aegis_replication.atomic_commit import TransactionState
 from aegis_replication.client import batch, client, transactions
 from aegis_replication.client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication.client.client import Found, NodeStatus
+from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.ids import GroupId
 from aegis_replication.loop_thread import LoopThread, background
 from aegis_replication.management import ManagementRequest, ShardOverview
@@ -102,7 +103,7 @@ class Transaction:
     A block that reads several keys one by one may see one from before and another from after somebody else's
     transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
     `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
-    must be keys of one shard, else it raises InvalidCommand and writes nothing.
+    may be in any shards, but only those of one shard are read at one moment.
     """
 
     _inner: transactions.Transaction
@@ -130,7 +131,7 @@ class Transaction:
     def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        Those that this transaction had not read before are of one moment if they fit one reply (about 1 MiB).
+        Those that this transaction had not read before are of one moment if they fit one shard's reply (1 MiB).
         """
         return self._thread.call(self._inner.get_many(keys))
 
@@ -203,7 +204,7 @@ class Client(MembersClient, BackupClient):
     it, counted over all keys; 0 stands for a key that is absent.
 
     In a sharded cluster each shard counts its own versions. A call over several shards is current in each of them, but
-    not of one moment. A batch or transaction must keep to one shard, as keys with one hash tag do: `{user7}/name`.
+    not of one moment. Batches and transactions are atomic over any shards.
 
     Every call takes `timeout=` in seconds; without it, the client's own counts. Until then the client looks for the
     leader, follows it when it changes, and repeats what was refused or lost. No write is applied twice by that.
@@ -213,8 +214,8 @@ class Client(MembersClient, BackupClient):
     * `InvalidArgument`, also in the forms `LimitExceeded` and `InvalidCommand`: correct the arguments.
     * `Unavailable`: no node leads, or none can be reached. The call had no effect.
     * `Overloaded`, `DiskFull`: the nodes had no room for the call until it timed out. It had no effect.
-    * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: read
-      before you repeat it. A write that you cancel yourself is in the same state.
+    * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: its
+      `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
     * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
     """
@@ -470,7 +471,7 @@ class Client(MembersClient, BackupClient):
         The result is true if all was done, and its `results` are those of the operations. It is false, and nothing was
         done, if a condition doesn't hold or a CompareAndSet among the operations fails; then `failed` is the position
         of the first of these, with conditions counted before operations, from 0. Raises NotAnInteger, and nothing was
-        done, if an Increment fails. Raises InvalidCommand, and nothing was sent, for keys of several shards.
+        done, if an Increment fails. Over several shards, the failure that is reported need not be the first.
         """
         return self._thread.call(
             self._inner.write_batch(operations, conditions, consistency=consistency, timeout=timeout)
@@ -578,6 +579,20 @@ class Client(MembersClient, BackupClient):
         if other moves were in its way until the call timed out.
         """
         return self._thread.call(self._inner.manage(request, timeout=timeout))
+
+    def unsettled_transactions(self, only: str | None = None, *, timeout: float | None = None) -> UnsettledTransactions:
+        """Return the transactions over several shards that hold locks or are on record, or `only` the one of this id.
+
+        Each shard names its oldest 1,000 of either kind. Shards that don't answer in time are named in the result.
+        """
+        return self._thread.call(self._inner.unsettled_transactions(only, timeout=timeout))
+
+    def resolve_transaction(self, id: str, *, timeout: float | None = None) -> bool | None:
+        """Settle a transaction now, as leaders do after a second: complete it if it is committed, else abort it.
+
+        Returns whether it is committed; None if no shard holds anything of it any more. Its anchor must have a leader.
+        """
+        return self._thread.call(self._inner.resolve_transaction(id, timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> tuple[NodeStatus, ...]:
         """Ask every known node how it is, and return a NodeStatus of each, ordered by name.
