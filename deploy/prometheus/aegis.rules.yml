@@ -114,6 +114,17 @@ groups:
             Its keys can be neither read nor written, and there is nothing to repair it from. `aegis shard map` names
             its nodes: start them.
 
+      - alert: AegisTransactionStuck
+        expr: max by (job, group) (aegis_shard_tx_oldest_lock_seconds and aegis_raft_is_leader == 1) > 30
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.job }}: keys of shard {{ $labels.group }} are locked for {{ $value | humanizeDuration }}"
+          description: >-
+            Nobody can use these keys. The shard that decides their transaction has no leader, or can't be reached:
+            `aegis tx list` names it. The locks go by themselves as soon as that shard works again.
+
       - alert: AegisShardMoveStuck
         expr: max by (job, group) (aegis_shard_moving) == 1
         for: 30m

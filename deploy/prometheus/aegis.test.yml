@@ -120,6 +120,10 @@ tests:
         values: "2x40"
       - series: 'aegis_shard_copies{job="orders", instance="n1", group="3"}'
         values: "0x40"
+      - series: 'aegis_shard_tx_oldest_lock_seconds{job="orders", instance="n1", group="4"}'
+        values: "0+60x40"
+      - series: 'aegis_raft_is_leader{job="orders", instance="n1", group="4"}'
+        values: "1x40"
       - series: 'aegis_shard_moving{job="orders", instance="n1", group="2"}'
         values: "1x40"
     promql_expr_test:
@@ -131,3 +135,4 @@ tests:
           - {labels: '{alertname="AegisShardsUnderReplicated"}', value: 1}
           - {labels: '{alertname="AegisShardWithoutCopy"}', value: 1}
           - {labels: '{alertname="AegisShardMoveStuck"}', value: 1}
+          - {labels: '{alertname="AegisTransactionStuck"}', value: 1}

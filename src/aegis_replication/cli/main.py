@@ -40,6 +40,7 @@ _COMMANDS = {
     "node": ("node:app", "Run a node; see and change who the members are."),
     "cluster": ("cluster:app", "Let another node lead; reads by lease; recover from a lost majority."),
     "shard": ("shard:app", "Where shards and keys are; move and balance replicas."),
+    "tx": ("tx:app", "Transactions over shards that hold locks; settle one."),
     "kv": ("kv:app", "Read and write keys."),
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from aegis_replication import __version__
 from aegis_replication.consensus.leader import Leader
 from aegis_replication.engine.replica import Replica
+from aegis_replication.engine.waits import LockWaits
 from aegis_replication.management import ShardOverview
 from aegis_replication.node.node import Node
 from aegis_replication.observability.metrics import Figure
@@ -34,6 +35,8 @@ def node_figures(node: Node) -> Iterator[Figure]:
         yield Figure("aegis_raft_elections_total", news.elections[group], labels)
         yield from _replica_figures(replica, labels)
         yield from _follower_figures(replica)
+        if replica.waits is not None:
+            yield from _transaction_figures(replica.waits, labels)
     if overview := node.shard_overview():
         yield from _shard_figures(overview)
 
@@ -89,6 +92,17 @@ def _replica_figures(replica: Replica, labels: tuple[str, ...]) -> Iterator[Figu
     yield Figure("aegis_state_compared_index", replica.comparison.compared, labels)
     yield Figure("aegis_snapshot_index", replica.snapshots.newest.index if replica.snapshots.newest else 0, labels)
     yield Figure("aegis_snapshot_size_bytes", replica.snapshots.size_bytes, labels)
+
+
+def _transaction_figures(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[Figure]:
+    """Yield the figures of transactions in one replica of a shard."""
+    yield Figure("aegis_shard_tx_commits_total", waits.votes["committed"], labels)
+    for reason in ("changed", "locked", "abandoned"):
+        yield Figure("aegis_shard_tx_conflicts_total", waits.votes[reason], (*labels, reason))
+    yield Figure("aegis_shard_tx_lock_waits_total", waits.waited, labels)
+    yield Figure("aegis_shard_tx_prepared", len(waits.intents.prepared), labels)
+    yield Figure("aegis_shard_tx_records", len(waits.intents.records), labels)
+    yield Figure("aegis_shard_tx_oldest_lock_seconds", waits.oldest_lock()[1] / 1000.0, labels)
 
 
 def _follower_figures(replica: Replica) -> Iterator[Figure]:

@@ -17,9 +17,11 @@ from aegis_replication.consensus.follower import Follower
 from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.shards.engine import ShardedEngine
+from aegis_replication.engine.waits import LockWaits
 from aegis_replication.ids import GroupId, LogIndex, NodeId
 from aegis_replication.node.beginning import NodeOptions
 from aegis_replication.node.catalog_news import DECOMMISSIONED, is_decommissioned
+from aegis_replication.state_machine.two_phase import anchor_of, format_id
 from aegis_replication.storage.base import Storage
 from aegis_replication.transport.base import PeerTransport
 
@@ -219,6 +221,20 @@ def _replica_status(replica: Replica) -> dict[str, Any]:
         "uncommitted_bytes": raft.log.uncommitted_bytes + replica.intake.size_bytes,
         "unapplied_bytes": raft.log.bytes_between(replica.applied, raft.log.committed),
         "commands_refused": replica.intake.refused,  # for want of room, since this process began
+        **({} if replica.waits is None else {"transactions": lock_status(replica.waits)}),
+    }
+
+
+def lock_status(waits: LockWaits) -> dict[str, Any]:
+    """Return what a shard's replica holds of transactions, and which shard its oldest lock waits for."""
+    oldest, age_ms = waits.oldest_lock()
+    return {
+        "prepared": len(waits.intents.prepared),
+        "records": len(waits.intents.records),
+        "waiting_requests": len(waits.waiters),
+        "oldest_lock": None if oldest is None else format_id(oldest),
+        "oldest_lock_ms": round(age_ms),
+        "waits_for_shard": None if oldest is None else anchor_of(oldest),
     }
 
 

@@ -1,0 +1,99 @@
+"""The commands of `aegis tx`: see the unsettled transactions of a sharded cluster, and settle one."""
+
+from typing import Any
+
+import msgspec
+from cyclopts import App
+
+from aegis_replication.cli import endings
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import print_record, print_rows, report, say, shown
+from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.unsettled import UnsettledTransaction, UnsettledTransactions
+
+app = App(
+    name="tx",
+    help="Transactions over shards that hold locks; settle one.",
+    help_epilogue=examples("aegis tx list", "aegis tx show ID", "aegis tx resolve ID"),
+)
+
+
+@app.command(name="list", help_epilogue=examples("aegis tx list", "aegis tx list -o json"))
+def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
+    """List the transactions that hold locks or whose commit is still on record, the oldest first.
+
+    Each shard names its oldest 1,000 of either kind. The exit code is 3 if a shard doesn't answer.
+    """
+    found = run(_find(target, None))
+    if found.transactions or format.output != "table":
+        rows = [_row(each) for each in found.transactions]
+        print_rows(rows, format.output, columns=("id", "state", "age_ms", "shards", "locks"))
+    elif not found.silent_shards:
+        say("no transaction is unsettled")
+    return _name_silent_shards(found)
+
+
+@app.command(help_epilogue=examples("aegis tx show ID"))
+def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
+    """Print the state of one transaction, the shard that decides it, and the first keys that it has locked.
+
+    Parameters
+    ----------
+    id
+        As `aegis tx list` prints it.
+    """
+    found = run(_find(target, id))
+    if found.transactions:
+        print_record(_row(found.transactions[0]), format.output)
+    elif not found.silent_shards:
+        return _not_found(id)
+    return _name_silent_shards(found)
+
+
+@app.command(help_epilogue=examples("aegis tx resolve ID"))
+def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
+    """Settle a transaction now: complete it if it is committed, else abort it. Safe beside a client that still runs.
+
+    Parameters
+    ----------
+    id
+        As `aegis tx list` prints it.
+    """
+    is_committed = run(_resolve(target, id))
+    if is_committed is None:
+        return _not_found(id)
+    outcome = "committed" if is_committed else "aborted"
+    with report(f"transaction {id} is {outcome}"):
+        print_record({"id": id, "outcome": outcome}, format.output)
+    return endings.OK
+
+
+async def _find(target: Target, only: str | None) -> UnsettledTransactions:
+    """Return the cluster's unsettled transactions, or `only` one."""
+    async with target.connect() as db:
+        return await db.unsettled_transactions(only)
+
+
+async def _resolve(target: Target, id: str) -> bool | None:
+    """Settle a transaction, and return whether it is committed; None if it was settled already."""
+    async with target.connect() as db:
+        return await db.resolve_transaction(id)
+
+
+def _row(transaction: UnsettledTransaction) -> dict[str, Any]:
+    """Return a transaction as it is printed."""
+    return msgspec.structs.asdict(transaction) | {"keys": [shown(key) for key in transaction.keys]}
+
+
+def _not_found(id: str) -> int:
+    """Say that no shard knows a transaction, and return the exit code."""
+    say(f"aegis: no shard holds anything of transaction {id}: it is settled, or never was")
+    return endings.NOT_FOUND
+
+
+def _name_silent_shards(found: UnsettledTransactions) -> int:
+    """Name the shards that gave no answer, and return the exit code."""
+    for shard, why in found.silent_shards.items():
+        say(f"aegis: shard {shard} doesn't answer, and what it has to decide stays locked until it does: {why}")
+    return endings.UNAVAILABLE if found.silent_shards else endings.OK
