@@ -22,6 +22,7 @@ app = App(
         "aegis simulate --seeds 500",
         "aegis simulate --seed 7 -o json",
         "aegis simulate --shards 8 --seeds 200",
+        "aegis simulate --transactions --seeds 300",
         "aegis simulate --mutant list",
         "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and promise named",
         "aegis simulate --machine package.module:Class --seeds 100",
@@ -40,6 +41,7 @@ def simulate(
     seed: int | None = None,
     first_seed: int = 0,
     shards: int | None = None,
+    transactions: Annotated[bool, Parameter(negative=())] = False,
     mutant: str | None = None,
     machine: str | None = None,
     workers: int = 2,
@@ -61,6 +63,8 @@ def simulate(
         Where the seeds of --seeds begin.
     shards
         Play clusters with so many shards, whose nodes are added, drained, lost and replaced meanwhile.
+    transactions
+        Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
     mutant
         Run with this known mistake built in, which must be found; "list" lists them.
     machine
@@ -97,6 +101,7 @@ def simulate(
             mutant=mutant,
             machine=machine,
             shards=shards,
+            transactions=transactions,
             workers=workers,
             stop_at_first=stop_at_first,
             on_report=on_report,
@@ -106,6 +111,7 @@ def simulate(
         again = f"aegis simulate --seed {report.failures[0].seed}" if report.failures else "aegis simulate"
         chosen = {"shards": shards, "mutant": mutant, "machine": machine}
         options = "".join(f" --{name} {given}" for name, given in chosen.items() if given)
+        options += " --transactions" if transactions else ""
         say(f"aegis: {len(failed)} of {len(done)} runs failed; once more: {again}{options}")
     if record is not None and report.failures:
         save_recording(record, report)
@@ -167,6 +173,7 @@ def _print_report(report: Report, output: str) -> None:
         "operations_unknown": report.operations_unknown,
         "elections": report.elections,
         **({"shards": report.shards, "moves": report.moves} if report.shards else {}),
+        **({} if report.transactions is None else {"transactions": report.transactions}),
         "faults": ", ".join(f"{kind} {count:,}" for kind, count in report.faults.items() if count),
         "violations": len(report.violations),
         "not_live": len(report.not_live),

@@ -23,6 +23,7 @@ class Recording(msgspec.Struct, frozen=True):
     violation: Violation
     machine: str | None = None
     shards: int = 0
+    transactions: bool = False
 
 
 def save_recording(path: str | Path, report: Report) -> Recording:
@@ -31,7 +32,14 @@ def save_recording(path: str | Path, report: Report) -> Recording:
         raise InvalidArgument("nothing failed: there is no run to record")
     first = report.failures[0]
     recording = Recording(
-        RECORDING_FORMAT, __version__, first.seed, report.mutant, first, report.machine, report.shards
+        RECORDING_FORMAT,
+        __version__,
+        first.seed,
+        report.mutant,
+        first,
+        report.machine,
+        report.shards,
+        report.transactions is not None,
     )
     Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
     return recording
@@ -59,7 +67,7 @@ def replay(recording: Recording, *, last: int = 200, on_line: Callable[[str], An
     `on_line` gets the story as it happens: what the last `last` steps did, line by line.
     """
     with mutated(recording.mutant):
-        play = make_play(recording.seed, recording.machine, recording.shards)
+        play = make_play(recording.seed, recording.machine, recording.shards, recording.transactions)
         if on_line is not None:
             play.cluster.trace.tell(on_line, from_step=max(0, recording.violation.step - last))
         try:

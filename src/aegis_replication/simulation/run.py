@@ -51,8 +51,10 @@ from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
 from aegis_replication.simulation.plan import Plan, about_beginnings, draw_plan
 from aegis_replication.simulation.pressure import about_pressure
+from aegis_replication.simulation.shards import tellers
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.shards.play import SHARDED_COUNTED, ShardedPlay
+from aegis_replication.simulation.shards.transactions import SHARDS, TransactionPlay
 from aegis_replication.simulation.solitude import about_solitude
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
@@ -111,6 +113,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     machine: str | None = None
     shards: int = 0  # of each cluster; 0: the clusters weren't sharded
     moves: int = 0  # replicas of shards that were copied to another node
+    transactions: int | None = None  # over several shards that were committed; None: the runs had no such workload
 
     @property
     def is_good(self) -> bool:
@@ -122,15 +125,24 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(sorted((*self.violations, *self.not_live), key=lambda each: each.seed))
 
 
-def run(seed: int, *, mutant: str | None = None, machine: str | None = None, shards: int | None = None) -> Report:
+def run(
+    seed: int,
+    *,
+    mutant: str | None = None,
+    machine: str | None = None,
+    shards: int | None = None,
+    transactions: bool = False,
+) -> Report:
     """Play one seed to its end, or to the first broken promise. Equal seeds give equal reports.
 
     `mutant` names a known mistake that is built in meanwhile; `machine` a class of your own ("package.module:Class")
-    that is replicated instead of the key-value machine. With `shards` the cluster has so many shards.
+    that is replicated instead of the key-value machine. With `shards` the cluster has so many shards. With
+    `transactions` it has three unless told otherwise, and clients run transactions over them.
     """
-    shards = _shard_count(shards, mutant, machine)
+    transactions = transactions or (mutant is not None and mutants.find(mutant).transactions)
+    shards = _shard_count(shards, mutant, machine, transactions)
     with mutated(mutant):
-        play = make_play(seed, machine, shards)
+        play = make_play(seed, machine, shards, transactions)
         violation: Violation | None = None
         undecided = 0
         try:
@@ -141,13 +153,21 @@ def run(seed: int, *, mutant: str | None = None, machine: str | None = None, sha
             undecided = 1
         except AegisError as error:  # named with its seed
             violation = violation_of(play.cluster, InvariantBroken("no error of the simulation's own", repr(error)))
-    return _report(play.cluster, violation, undecided, mutant, machine)
+    report = _report(play.cluster, violation, undecided, mutant, machine)
+    if isinstance(play, TransactionPlay):
+        faults = report.faults | {kind: play.cluster.faults[kind] for kind in tellers.COUNTED}
+        return msgspec.structs.replace(report, faults=faults, transactions=len(play.ledger.committed))
+    return report
 
 
-def _shard_count(shards: int | None, mutant: str | None, machine: str | None) -> int | None:
+def _shard_count(shards: int | None, mutant: str | None, machine: str | None, transactions: bool) -> int | None:
     """Return how many shards a run has: as given, or as its mutant needs; None for none. Raises InvalidArgument."""
     if shards is None and mutant is not None:
         shards = mutants.find(mutant).shards or None
+    if transactions and shards is None:
+        shards = SHARDS
+    if transactions and shards == 1:
+        raise InvalidArgument("shards = 1: transactions over shards need 2 or more")
     if shards is not None and not 1 <= shards <= SHARDS_MAX:
         raise InvalidArgument(
             f"shards = {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
@@ -157,8 +177,10 @@ def _shard_count(shards: int | None, mutant: str | None, machine: str | None) ->
     return shards
 
 
-def make_play(seed: int, machine: str | None, shards: int | None) -> "Play | ShardedPlay":
+def make_play(seed: int, machine: str | None, shards: int | None, transactions: bool = False) -> "Play | ShardedPlay":
     """Return the run of a seed, ready to be played."""
+    if shards and transactions:
+        return TransactionPlay(seed, shards)
     return ShardedPlay(seed, shards) if shards else Play(seed, find_subject(machine))
 
 
@@ -372,6 +394,7 @@ def run_many(
     mutant: str | None = None,
     machine: str | None = None,
     shards: int | None = None,
+    transactions: bool = False,
     workers: int = 2,
     stop_at_first: bool = False,
     on_report: Callable[[int, Report], None] | None = None,
@@ -386,7 +409,8 @@ def run_many(
     wanted = list(seeds)
     if not wanted:
         raise InvalidArgument("no seeds to run: give at least one")
-    play = partial(run, mutant=mutant, machine=machine, shards=_shard_count(shards, mutant, machine))
+    shards = _shard_count(shards, mutant, machine, transactions)
+    play = partial(run, mutant=mutant, machine=machine, shards=shards, transactions=transactions)
     find_subject(machine)
     found: dict[int, Report] = {}
     # Closed at once when it is interrupted: its processes would play on to the last seed.
@@ -486,4 +510,5 @@ def combine(reports: dict[int, Report]) -> Report:
         machine=ordered[0].machine,
         shards=ordered[0].shards,
         moves=sum(each.moves for each in ordered),
+        transactions=None if ordered[0].transactions is None else sum(each.transactions or 0 for each in ordered),
     )

@@ -10,7 +10,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.events import StatesDiffer
 from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
-from aegis_replication.shard.reports import Report
+from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, Shadow
@@ -110,7 +110,7 @@ class Watch:
     def on_effects(self, host: Host, effects: Effects) -> None:
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, Report):
+            if isinstance(message, (Report, Settle)):
                 continue
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)

@@ -13,6 +13,7 @@ from aegis_replication.simulation.mutants.reads import READS
 from aegis_replication.simulation.mutants.shards import SHARDS
 from aegis_replication.simulation.mutants.stamps import STAMPS
 from aegis_replication.simulation.mutants.storage import STORAGE
+from aegis_replication.simulation.mutants.transactions import TRANSACTIONS
 from aegis_replication.simulation.mutants.transfers import TRANSFERS
 
 __all__ = ["MUTANTS", "Mutant", "find"]
@@ -30,6 +31,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *COMPARISON,
     *STAMPS,
     *SHARDS,
+    *TRANSACTIONS,
 )
 
 

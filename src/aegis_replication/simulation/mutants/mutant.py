@@ -38,6 +38,7 @@ class Mutant(NamedTuple):
     leaves_out: str
     patches: tuple[Patch, ...]
     shards: int = 0  # for a mistake of sharded clusters: how many shards its runs have, unless told otherwise
+    transactions: bool = False  # whether its runs need transactions over shards
 
     @contextmanager
     def applied(self) -> Iterator[None]:

@@ -18,6 +18,7 @@ from aegis_replication.simulation.shards import faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.standing import describe_hosts
+from aegis_replication.simulation.subject import Subject
 from aegis_replication.simulation.transfers import TransferPlan
 
 SHARDED_COUNTED: Final = (
@@ -41,7 +42,7 @@ class ShardedPlay:
 
     __slots__ = ("cluster", "faults", "nemesis", "plan", "workload")
 
-    def __init__(self, seed: int, shards: int) -> None:
+    def __init__(self, seed: int, shards: int, subject: Subject | None = None) -> None:
         random = Random(f"{seed}/shards")
         plan = self.plan = _draw_plan(random)
         clock_plan = _draw_clock_plan(random)
@@ -57,6 +58,7 @@ class ShardedPlay:
             sharding,
             zones=random.choice((1, 1, 1, 2, 3)),
             seed=seed,
+            machine=subject,
             config=transfers.quick_to_forget(plan.config(), transfer_plan),
             weather=plan.weather,
             speed=DiskSpeed(plan.flush_ms),

@@ -1,0 +1,170 @@
+"""Transactions over shards: a slow twin of a shard's machine, and the one serial order that all answers must fit.
+
+That order is the one in which entries are first applied, in any shard. A transaction has its whole effect at its
+Commit, also in the shards that are told later. Each answer must fit a moment between its call and its return, which is
+strict serializability.
+"""
+
+from collections.abc import Iterable
+from typing import Any, ClassVar, TypeAlias
+
+import msgspec
+
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
+from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.two_phase import (
+    Commit,
+    Decide,
+    Forget,
+    Prepare,
+    Resolve,
+    Settling,
+    format_id,
+    place_of,
+)
+from aegis_replication.wire import REFUSED
+
+Items: TypeAlias = dict[bytes, tuple[bytes, int]]
+Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
+
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, ask.Command | Prepare | Commit | Settling | None]]).decode
+
+
+class Ledger:
+    """The outcomes of all transactions of one cluster. Its methods raise InvariantBroken."""
+
+    def __init__(self) -> None:
+        self.shards: list[ShardModel] = []
+        self.committed: set[bytes] = set()
+        self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
+
+    def on_outcome(self, transaction: bytes, is_committed: bool, who: str) -> None:
+        """Check that `who` is told what the anchor's log says, now and for ever."""
+        if is_committed != (transaction in self.committed):
+            told = "committed" if is_committed else "aborted"
+            raise InvariantBroken("one outcome", f"{who} is wrongly told that {format_id(transaction)} is {told}")
+        if not is_committed:
+            self.aborted.add(transaction)
+
+    def on_commit(self, commit: Commit) -> None:
+        """Check that all votes stand and all that was read is current, and let the transaction have its effect."""
+        transaction = commit.transaction
+        holding = [shard for shard in self.shards if transaction in shard.prepared]
+        if transaction in self.aborted or transaction in self.committed or len(holding) != len(commit.others):
+            raise InvariantBroken("one outcome", f"{format_id(transaction)} commits after it has ended")
+        self.committed.add(transaction)
+        for shard in holding:
+            shard.take_effect(*shard.prepared[transaction])
+
+
+class ShardModel(KeyValueModel):
+    """What a shard's machine must answer, and the states of its keys in the serial order."""
+
+    __slots__ = ("_ledger", "prepared", "records", "serial")
+
+    promise: ClassVar[str] = "shards obey locks and sessions"
+
+    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+        super().__init__(sessions_max, idle_ms)
+        self._ledger = ledger
+        ledger.shards.append(self)
+        self.prepared: dict[bytes, tuple[ask.Batch, Writes]] = {}
+        self.records: dict[bytes, set[int]] = {}
+        self.serial: list[Items] = [{}]  # the oldest first
+
+    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
+        """Return the commands of an entry."""
+        return _decode(payload)
+
+    # --- the serial order ---
+
+    def take_effect(self, batch: ask.Batch, writes: Writes) -> None:
+        """Append the state after a batch, whose conditions must hold in the state before it."""
+        state = self.serial[-1]
+        for each in batch.conditions:
+            if not _as_expected(state.get(each.key), each.expect, each.expect_version):
+                raise InvariantBroken("strictly serializable", f"{each} passes beside {state.get(each.key)}")
+        self.serial.append(_written(state, writes))
+
+    def check_read(self, keys: Iterable[bytes], found: Items, since: int) -> None:
+        """Check that a read of `keys` shows one of the serial states from number `since` on."""
+        if all(found != {key: state[key] for key in keys if key in state} for state in self.serial[since:]):
+            raise InvariantBroken("strictly serializable", f"a read shows {found}, which held at no time of its call")
+
+    # --- the twin ---
+
+    def carry_out(self, body: Any) -> Answer:
+        """Return the answer to a command that is to have its effect now."""
+        match body:
+            case Resolve(outcomes):
+                return sum(self._resolve(*outcome) for outcome in outcomes)
+            case Decide(asked):
+                return [self._decide(transaction) for transaction, _ in asked]
+            case Forget(told):
+                for transaction, shard in told:
+                    self.records.get(transaction, set()).discard(shard)
+                return None
+        plain = getattr(body, "part", body)
+        batch = plain if isinstance(plain, ask.Batch) else ask.Batch((plain,))
+        if any(_conflict(batch, held) for held, _ in self.prepared.values()):
+            return failure(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
+        before = dict(self.items)
+        answer = super().carry_out(plain)
+        writes = {key: self.items.get(key) for key in before | self.items if before.get(key) != self.items.get(key)}
+        if plain is body or isinstance(answer, tuple):
+            if writes:
+                self.take_effect(batch, writes)
+            return answer
+        return self._vote(body, answer, before, writes)
+
+    def _vote(self, body: Prepare | Commit, answer: Answer, before: Items, writes: Writes) -> Answer:
+        """Return the vote on a part that was just carried out, with `answer`. A Prepare goes back to `before`."""
+        if not answer[0]:
+            return ["changed", *answer[1:]]
+        if isinstance(body, Prepare):
+            self.items, self.prepared[body.transaction] = before, (body.part, writes)
+            return ["prepared", *answer[1:]]
+        self.take_effect(body.part, writes)
+        self._ledger.on_commit(body)
+        self.records[body.transaction] = set(body.others)
+        return ["committed", *answer[1:]]
+
+    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+        """End a transaction here, and return whether it was prepared."""
+        if transaction not in self.prepared:
+            return False
+        self._ledger.on_outcome(transaction, is_committed, "a shard")
+        _, writes = self.prepared.pop(transaction)
+        if is_committed:
+            self.items = _written(self.items, writes)
+        return True
+
+    def _decide(self, transaction: bytes) -> bool:
+        """Close a transaction's sequence, and return whether it is on record."""
+        _, session, sequence = place_of(transaction)
+        if session in self.sessions:
+            self.sessions[session].answers.setdefault(sequence, ["abandoned", [], None])
+        return bool(self.records.get(transaction))
+
+
+def _written(items: Items, writes: Writes) -> Items:
+    """Return `items` after `writes`."""
+    return {key: item for key, item in {**items, **writes}.items() if item is not None}
+
+
+def _conflict(one: ask.Batch, other: ask.Batch) -> bool:
+    """Whether one of two batches writes a key that the other reads or writes."""
+    return any(
+        max(start, other_start) < min(end, other_end)
+        for writer, toucher in ((one, other), (other, one))
+        for start, end in map(_span, writer.operations)
+        for other_start, other_end in map(_span, toucher.operations + toucher.conditions)
+    )
+
+
+def _span(piece: Any) -> tuple[bytes, bytes]:
+    """Return the keys of a condition or operation as a range."""
+    if isinstance(piece, ask.DeleteRange):
+        return piece.start, b"\xff" if piece.end is None else piece.end
+    return piece.key, piece.key + b"\0"

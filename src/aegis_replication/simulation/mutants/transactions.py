@@ -1,0 +1,171 @@
+"""Mistakes in two-phase commit: in a shard's locks, in deciding, and in settling."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from aegis_replication.cross_shard import settling
+from aegis_replication.cross_shard.coordinator import Coordinator
+from aegis_replication.engine.shards.settler import Settler
+from aegis_replication.engine.waits import LockWaits, Waiter
+from aegis_replication.log import Entry
+from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
+from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.footprints import Footprint
+from aegis_replication.state_machine.intents import Intent, Intents
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.participant import Participant
+from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
+from aegis_replication.state_machine.two_phase import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
+
+
+def _hold_only_writes(hold: Any, intents: Intents, intent: Intent, footprint: Footprint) -> None:
+    """Lock none of the keys that were only read."""
+    footprint.read = set()
+    hold(intents, intent, footprint)
+
+
+def _scan_existing(refusal: Any, machine: Participant, wanted: Footprint) -> Any:
+    """Let a scan look for locks only on keys that exist."""
+    for start, end in wanted.scanned:
+        wanted.read.update(machine._keys.irange(start, end, (True, False)))
+    wanted.scanned = []
+    return refusal(machine, wanted)
+
+
+def _commit_blindly(commit: Any, machine: Participant, command: Commit) -> Steps:
+    """Commit as if nothing were prepared."""
+    prepared, machine.intents.prepared = machine.intents.prepared, {}
+    result = yield from commit(machine, command)
+    machine.intents.prepared = prepared
+    return result
+
+
+def _close_in_window(close: Any, machine: SessionMachine, name: bytes, sequence: int, result: Any) -> None:
+    """Leave a sequence above the window open."""
+    if name in machine._sessions and sequence < machine._sessions[name].floor + WINDOW:
+        close(machine, name, sequence, result)
+
+
+def _decide_by_session(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
+    """Answer "not committed" when the session no longer remembers the Commit."""
+    results = yield from apply_in_steps(machine, entry)
+    for (_, _, _, body), result in zip(machine._decode(entry), results, strict=True):
+        for position, (transaction, _) in enumerate(body.items if isinstance(body, Decide) else ()):
+            _, name, sequence = place_of(transaction)
+            result[position] &= name in machine._sessions and sequence in machine._sessions[name].results
+    return results
+
+
+def _end_with_abort(end: Any, coordinator: Coordinator) -> list[settling.Step]:
+    """Tell the shards "aborted" instead of asking the anchor."""
+    return [settling.tell(*step.item, is_committed=False) if step.kind is Decide else step for step in end(coordinator)]
+
+
+def _forget_at_first(machine: Participant, command: Forget) -> None:
+    """Drop a record as soon as one shard was told."""
+    for transaction, _ in command.items:
+        machine.intents.records.pop(transaction, None)
+
+
+def _prepare_again(decode: Any, machine: SessionMachine, entry: Entry) -> Any:
+    """Carry out a Prepare each time it comes."""
+    commands = decode(machine, entry)
+    for name, sequence, _, body in commands:
+        if isinstance(body, Prepare) and name in machine._sessions:
+            machine._sessions[name].results.pop(sequence, None)
+    return commands
+
+
+def _freeze_keys_alone(machine: Participant) -> Iterator[bytes]:
+    """Return a snapshot without the unsettled transactions."""
+    return KeyValueMachine.freeze(machine)
+
+
+def _wake_reads_early(take_ready: Any, waits: LockWaits, replies: Any) -> list[Waiter]:
+    """Answer all waiting reads as soon as any lock is released."""
+    if waits._releases != waits.intents.releases:
+        for waiter in waits.waiters:
+            if waiter.is_read:
+                waiter.body, waiter.footprint, waiter.holder = IGNORING_LOCKS + waiter.body, Footprint(), None
+    return list(take_ready(waits, replies))
+
+
+def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
+    """Return a mutant whose runs have transactions."""
+    return Mutant(name, leaves_out, (patch,), transactions=True)
+
+
+TRANSACTIONS = (
+    _mutant(
+        "reads_not_locked",
+        "what a transaction read is validated, and not locked",
+        around(Intents, "hold", _hold_only_writes),
+    ),
+    _mutant(
+        "write_overlooks_read_lock",
+        "a plain write changes a key that a prepared transaction has read",
+        instead(Intents, "may_be_locked", lambda intents, key: key in intents._writers or bool(intents._clearing)),
+    ),
+    _mutant(
+        "read_overlooks_lock",
+        "a read shows a key that a prepared transaction writes",
+        around(
+            Participant,
+            "query",
+            lambda ask, machine, query: ask(machine, IGNORING_LOCKS + query.removeprefix(IGNORING_LOCKS)),
+        ),
+    ),
+    _mutant(
+        "scan_misses_key_to_come",
+        "a scan passes a key that a prepared transaction creates",
+        around(Participant, "_refusal", _scan_existing),
+    ),
+    _mutant(
+        "anchor_overlooks_locks",
+        "the anchor commits over the locks of others",
+        around(Participant, "_commit", _commit_blindly),
+    ),
+    _mutant(
+        "sequence_not_closed",
+        "a transaction without a record counts as aborted, and may still commit",
+        instead(SessionMachine, "close_sequence", lambda machine, name, sequence, result: None),
+    ),
+    _mutant(
+        "record_not_consulted",
+        "a transaction counts as aborted once its session has forgotten the commit",
+        around(SessionMachine, "apply_in_steps", _decide_by_session),
+    ),
+    _mutant(
+        "closed_only_in_window",
+        "a sequence above its session's window counts as closed",
+        around(SessionMachine, "close_sequence", _close_in_window),
+    ),
+    _mutant(
+        "silence_is_abort", "a commit without an answer counts as aborted", around(Coordinator, "end", _end_with_abort)
+    ),
+    _mutant(
+        "record_dropped_early",
+        "the record of a commit goes before all shards were told",
+        instead(Participant, "_forget", _forget_at_first),
+    ),
+    _mutant(
+        "prepared_twice",
+        "a Prepare that comes again is carried out again",
+        around(SessionMachine, "_decode", _prepare_again),
+    ),
+    _mutant(
+        "intents_not_in_snapshot",
+        "prepared transactions and records are not in the snapshot",
+        instead(Participant, "freeze", _freeze_keys_alone),
+    ),
+    _mutant(
+        "read_woken_early",
+        "a read that waited is answered from before its lock went",
+        around(LockWaits, "take_ready", _wake_reads_early),
+    ),
+    _mutant(
+        "leaders_settle_nothing",
+        "what a dead client has prepared stays locked",
+        instead(Settler, "_send", lambda settler, steps, effects: None),
+    ),
+)

@@ -1,0 +1,28 @@
+"""Simulated runs with transactions over shards pass with the right code, and find a mistake."""
+
+import pytest
+
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.simulation import run, run_many
+from aegis_replication.simulation.recording import save_recording
+
+
+def test_transactions_keep_their_promises_under_faults() -> None:
+    report = run_many(range(2), transactions=True, workers=1)
+
+    assert report.is_good, "\n".join(map(str, report.failures))
+    assert report.transactions
+    assert report.faults["coordinator_died"]
+
+
+def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> None:
+    report = run_many(range(20), mutant="read_overlooks_lock", workers=1, stop_at_first=True)
+
+    recording = save_recording(tmp_path / "run.json", report)
+
+    assert (recording.violation.invariant, recording.transactions) == ("strictly serializable", True)
+
+
+def test_transactions_over_one_shard_are_refused() -> None:
+    with pytest.raises(InvalidArgument, match="2 or more"):
+        run(0, shards=1, transactions=True)
