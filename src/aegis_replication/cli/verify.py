@@ -25,6 +25,7 @@ app = App(
         "aegis verify --local 3 --seconds 60 --faults kill,pause,partition",
         "aegis verify --faults all --seed 7 --history run.jsonl -o json",
         "aegis verify --workload bank --faults kill",
+        "aegis verify --shards 8 --workload bank --faults kill",
         "aegis verify --check run.jsonl",
     ),
 )
@@ -37,6 +38,7 @@ _KEYS = {"register": 5, "bank": 20}
 def verify(
     *,
     local: int = 3,
+    shards: int | None = None,
     workload: Literal["register", "bank"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
@@ -58,6 +60,8 @@ def verify(
     ----------
     local
         How many nodes to start on this machine.
+    shards
+        Divide the keys among so many shards. The faults flood, wiped-disk and members need a cluster without.
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
         between accounts, or add all of them up.
@@ -94,10 +98,11 @@ def verify(
         clients=clients,
         keys=keys if keys is not None else _KEYS[workload],
         seconds=seconds,
-        faults=faults_of(faults),
+        faults=faults_of(faults, is_sharded=shards is not None),
         seed=seed,
         loop=loop,
         workload=workload,
+        shards=shards,
     )
     if history is not None:
         if workload != "register":

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication.client.client import connect
+from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.observability.rows import home_of
-from aegis_replication.processes import LocalProcesses
+from aegis_replication.processes import LocalProcesses, local_sharding
 from aegis_replication.verify.bank import Bank, BankClient
 from aegis_replication.verify.changes import CLUSTER, trouble_path
 from aegis_replication.verify.faulty_node import ENVIRONMENT
@@ -23,7 +23,7 @@ from aegis_replication.verify.flood import TAKEN_BYTES_MAX
 from aegis_replication.verify.history import History
 from aegis_replication.verify.judgement import Judgement, judge
 from aegis_replication.verify.nemesis import Nemesis
-from aegis_replication.verify.plan import KINDS, NODES_MIN, Fault, draw_faults
+from aegis_replication.verify.plan import KINDS, NODES_MIN, UNSHARDED_KINDS, Fault, draw_faults
 from aegis_replication.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication.verify.stalls import explain
 
@@ -52,6 +52,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
     loop: str = "auto"
     workload: str = "register"  # or "bank"
+    shards: int | None = None
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,10 +101,13 @@ class BankReport(Report, frozen=True, kw_only=True):
     unknown: int
     kills: int
     sum_ok: bool  # in every committed transaction that added up all accounts, and at the end
+    audits: int  # how many such transactions there were
+    anomalies: tuple[str, ...]  # lost updates and stale reads of committed transactions
+    max_lock_age_ms: int  # for how long the leader of a shard had seen one lock, at most; 0 without shards
 
     @property
     def is_good(self) -> bool:
-        return self.sum_ok and super().is_good
+        return self.sum_ok and not self.anomalies and super().is_good
 
 
 async def verify(
@@ -136,6 +140,8 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories hard to judge")
     if plan.workload == "bank" and plan.keys < 2:
         raise InvalidArgument(f"--keys {plan.keys}: money needs 2 accounts at least")
+    if plan.shards is not None and (unfit := [kind for kind in plan.faults if kind in UNSHARDED_KINDS]):
+        raise InvalidArgument(f"--faults {','.join(unfit)}: these strike only clusters without shards; leave them out")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
@@ -158,6 +164,7 @@ class _Run:
         self.cluster = LocalProcesses(
             directory,
             count=plan.nodes,
+            sharding=local_sharding(plan.shards, plan.nodes),
             options=("--cluster", CLUSTER, "--loop", plan.loop),
             environment=_SETTINGS,
             launcher=(sys.executable, "-m", "aegis_replication.verify.faulty_node"),
@@ -180,6 +187,8 @@ class _Run:
         self.say(f"starting {self.plan.nodes} nodes in {self.cluster.directory}")
         await asyncio.to_thread(self.cluster.start)
         await asyncio.to_thread(self.cluster.wait_leader)
+        if self.plan.shards is not None:
+            await asyncio.to_thread(self.cluster.wait_at_rest)
         self._first_term = await self._term()
         if any(fault.kind == "drift" for fault in self.faults):  # only leases trust that clock
             async with self._connect() as operator:
@@ -194,6 +203,9 @@ class _Run:
         if self.bank is not None:
             async with self._connect() as database:
                 await self.bank.open(database)
+            if plan.shards is not None:
+                database = await stack.enter_async_context(self._connect())
+                stack.callback(asyncio.create_task(self.bank.watch_locks(database)).cancel)
         for number in range(1, plan.clients + 1):
             database = await stack.enter_async_context(self._connect())
             random = Random(f"{plan.seed}/client {number}")
@@ -222,6 +234,8 @@ class _Run:
             return str(error)
         database = await stack.enter_async_context(self._connect())
         if self.bank is not None:
+            if not await _is_settled(database):
+                return f"transactions are still unsettled {LEVEL_SECONDS:.0f} s after healing"
             await self.bank.audit(database)
         else:
             keys = [f"r{number}" for number in range(self.plan.keys)]
@@ -263,7 +277,10 @@ class _Run:
             unknown=bank.ended["unknown"],
             kills=self.nemesis.done["kill"],
             sum_ok=not bank.wrong,
-            **self._common(bank.wrong, not_live),
+            audits=bank.audits,
+            anomalies=tuple(bank.anomalies),
+            max_lock_age_ms=bank.lock_age_ms_max,
+            **self._common(bank.wrong or "; ".join(bank.anomalies), not_live),
         )
 
     def _common(self, wrong: str, not_live: str) -> dict[str, Any]:
@@ -283,9 +300,21 @@ class _Run:
         }
 
 
-def faults_of(text: str) -> tuple[str, ...]:
+async def _is_settled(database: Client) -> bool:
+    """Wait until no shard holds a lock or a record; returns False if some still do after LEVEL_SECONDS."""
+    until = time.monotonic() + LEVEL_SECONDS
+    while (found := await database.unsettled_transactions()).transactions or found.silent_shards:
+        if time.monotonic() > until:
+            return False
+        await asyncio.sleep(0.1)
+    return True
+
+
+def faults_of(text: str, *, is_sharded: bool = False) -> tuple[str, ...]:
     """The kinds named in "kill,pause", each once; "none" and "all" are words of their own."""
     if text == "none":
         return ()
+    if text == "all" and is_sharded:
+        return tuple(kind for kind in KINDS if kind not in UNSHARDED_KINDS)
     named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(named))
