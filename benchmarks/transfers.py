@@ -1,0 +1,228 @@
+"""Transfers between two shards, beside plain writes and beside two PostgreSQL servers with PREPARE TRANSACTION.
+
+    python benchmarks/transfers.py [--clients 1,16,64] [--rounds 3] [--seconds 5] [-o json]
+
+Three of our nodes with two shards, and two PostgreSQL servers, run on loopback and on the same disk, in turns. All
+clients are tasks of this process, with one transfer under way each. Either side has 1,000 accounts.
+
+    transfer    reads both balances, then writes both, by db.transact
+    batch       adds to both balances without reading them, by db.batch
+    put         one plain write
+    postgresql  BEGIN, UPDATE and PREPARE TRANSACTION in one message to each server, then COMMIT PREPARED to both
+
+Each of our writes is flushed on two of three nodes. PostgreSQL flushes on one server, has no replica, and its
+coordinator stores no decision. Figures are medians of the rounds; CPU is in ms for each operation.
+
+Needs Linux, Debian's postgresql, and psycopg (`make bench-peers`). Run as root, it starts the servers as `postgres`.
+"""
+
+import argparse
+import asyncio
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from itertools import count, islice
+from pathlib import Path
+from random import Random
+from typing import Any, TypeAlias
+
+import aegis_replication as aegis
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.output import print_rows
+from aegis_replication.processes import LocalProcesses, free_ports, local_sharding
+
+ACCOUNTS = 1_000
+WARM_UP_SECONDS = 0.5
+START_SECONDS = 60.0
+
+Operation: TypeAlias = Callable[[int, int, int], Awaitable[object]]
+"""Does one operation, given the numbers of the client, the payer and the payee."""
+
+Figures: TypeAlias = dict[str, float]
+
+
+def cpu_seconds(pids: list[int]) -> float:
+    """Return the user and system time that these processes and their children have used."""
+    ticks = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended meanwhile
+            fields = path.read_text().rpartition(")")[2].split()
+            if int(path.parent.name) in pids or int(fields[1]) in pids:
+                ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+async def load(operation: Operation, clients: int, seconds: float) -> list[float]:
+    """Let each client do one operation after the other, and return the seconds that each took, sorted."""
+    until, took = time.perf_counter() + seconds, []
+
+    async def work(client: int) -> None:
+        random = Random(client)
+        while (begun := time.perf_counter()) < until:
+            await operation(client, random.randrange(ACCOUNTS), random.randrange(ACCOUNTS))
+            took.append(time.perf_counter() - begun)
+
+    await asyncio.gather(*map(work, range(clients)))
+    return sorted(took)
+
+
+async def measure(operation: Operation, pids: list[int], clients: int, seconds: float) -> Figures:
+    """Return the figures of one round. `pids` are the servers."""
+    await load(operation, clients, WARM_UP_SECONDS)
+    servers, own, begun = cpu_seconds(pids), time.process_time(), time.perf_counter()
+    took = await load(operation, clients, seconds)
+    return {
+        "per_second": len(took) / (time.perf_counter() - begun),
+        "p50_ms": 1000 * took[len(took) // 2],
+        "p99_ms": 1000 * took[len(took) * 99 // 100],
+        "client_cpu_ms": 1000 * (time.process_time() - own) / len(took),
+        "server_cpu_ms": 1000 * (cpu_seconds(pids) - servers) / len(took),
+    }
+
+
+# --- ours ---
+
+
+async def measure_ours(cluster: LocalProcesses, clients: int, seconds: float) -> dict[str, Figures]:
+    """Return one round of each of our workloads."""
+    async with aegis.connect(f"aegis://{cluster.endpoints}") as db:
+        shards = await db.shard_map()
+        assert shards is not None, "the cluster has no shards"
+        names = (b"account/%d" % number for number in count())
+        payers, payees = ([*islice((n for n in names if shards.shard_for_key(n) is s), ACCOUNTS)] for s in shards)
+        await asyncio.gather(*(db.put(account, "0") for account in payers + payees))
+
+        async def move(payer: int, payee: int, tx: aegis.Transaction) -> None:
+            await tx.get_many([payers[payer], payees[payee]])
+            await tx.increment(payers[payer], -1)
+            await tx.increment(payees[payee], 1)
+
+        operations: dict[str, Operation] = {
+            "transfer": lambda _, payer, payee: db.transact(partial(move, payer, payee)),
+            "batch": lambda _, payer, payee: db.batch().increment(payers[payer], -1).increment(payees[payee]).commit(),
+            "put": lambda _, payer, payee: db.put(b"plain/%d" % payer, "1"),
+        }
+        pids = [node.pid for node in cluster.nodes.values()]
+        figures = {name: await measure(operation, pids, clients, seconds) for name, operation in operations.items()}
+        check_sum([int(item.value) async for item in db.scan(prefix="account/")])
+        return figures
+
+
+def check_sum(balances: list[int]) -> None:
+    """End the program unless the balances add up to 0."""
+    if sum(balances):
+        sys.exit(f"the accounts add up to {sum(balances)}, not 0")
+
+
+# --- PostgreSQL ---
+
+
+@contextmanager
+def postgres_server(programs: Path, clients: int) -> Iterator[tuple[int, int]]:
+    """Run a new server on loopback within this block, and give its process id and port."""
+    user, [port] = "postgres" if os.geteuid() == 0 else None, free_ports(1)
+    with tempfile.TemporaryDirectory(prefix="aegis-postgres-") as data:
+        if user:
+            shutil.chown(data, user)
+        how: dict[str, Any] = {"user": user, "cwd": data, "stdout": subprocess.DEVNULL}
+        subprocess.run([programs / "initdb", "-D", data, "-U", "bench", "-A", "trust", "--no-sync"], check=True, **how)
+        settings = [f"--port={port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories="]
+        settings += [f"--max_connections={clients + 10}", f"--max_prepared_transactions={clients}"]
+        with subprocess.Popen(
+            [programs / "postgres", "-D", data, "--log_min_messages=panic", *settings], **how
+        ) as server:
+            try:
+                until = time.monotonic() + START_SECONDS
+                while subprocess.call([programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]):
+                    if server.poll() is not None or time.monotonic() > until:
+                        sys.exit(f"{programs / 'postgres'} did not start on port {port}")
+                    time.sleep(0.1)
+                yield server.pid, port
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+@asynccontextmanager
+async def postgres_connections(port: int, clients: int) -> AsyncIterator[list[Any]]:
+    """Give a connection for each client to a server, whose accounts are made first."""
+    address = f"host=127.0.0.1 port={port} user=bench dbname=postgres"
+    connect = partial(import_module("psycopg").AsyncConnection.connect, autocommit=True, prepare_threshold=None)
+    async with AsyncExitStack() as stack:
+        connections = [await stack.enter_async_context(await connect(address)) for _ in range(clients)]
+        await connections[0].execute(
+            "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint); "
+            f"INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS - 1}), 0"
+        )
+        yield connections
+
+
+async def measure_postgres(servers: list[tuple[int, int]], clients: int, seconds: float) -> Figures:
+    """Return one round of transfers between two servers."""
+    async with postgres_connections(servers[0][1], clients) as one, postgres_connections(servers[1][1], clients) as two:
+
+        async def transfer(client: int, payer: int, payee: int) -> None:
+            # One after the other: neither server would see a deadlock that spans both.
+            for side, account, amount in ((one, payer, -1), (two, payee, 1)):
+                await side[client].execute(
+                    f"BEGIN; UPDATE accounts SET balance = balance + {amount} WHERE id = {account}; "
+                    f"PREPARE TRANSACTION '{client}'"
+                )
+            await asyncio.gather(*(side[client].execute(f"COMMIT PREPARED '{client}'") for side in (one, two)))
+
+        figures = await measure(transfer, [pid for pid, _ in servers], clients, seconds)
+        check_sum(
+            [row[0] for side in (one, two) async for row in await side[0].execute("SELECT balance FROM accounts")]
+        )
+        return figures
+
+
+# --- in turns ---
+
+
+def one_round(programs: Path, clients: int, seconds: float) -> dict[str, Figures]:
+    """Return the figures of each workload, on servers that are new and run one kind at a time."""
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-transfers-") as directory,
+        LocalProcesses(Path(directory), sharding=local_sharding(2, 3)) as cluster,
+    ):
+        cluster.start()
+        cluster.wait_at_rest()
+        figures = run(measure_ours(cluster, clients, seconds), "auto")
+    with postgres_server(programs, clients) as one, postgres_server(programs, clients) as two:
+        return figures | {"postgresql": run(measure_postgres([one, two], clients, seconds), "auto")}
+
+
+def main() -> None:
+    """Measure as the command line says, and print the medians."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--clients", type=lambda text: [int(each) for each in text.split(",")], default=[1, 16, 64])
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=5.0)
+    parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
+    options = parser.parse_args()
+    if min(*options.clients, options.rounds, options.seconds) <= 0:
+        parser.error("--clients, --rounds and --seconds must be above 0")
+    initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if initdb is None or find_spec("psycopg") is None:
+        sys.exit("PostgreSQL or psycopg is missing: apt-get install postgresql, and make bench-peers")
+    rows = []
+    for clients in options.clients:
+        rounds = [one_round(initdb.parent, clients, options.seconds) for _ in range(options.rounds)]
+        for workload, names in rounds[0].items():
+            medians = {name: round(statistics.median(each[workload][name] for each in rounds), 3) for name in names}
+            rows.append({"workload": workload, "clients": clients, **medians})
+    print_rows(rows, options.output, columns=list(rows[0]))
+
+
+if __name__ == "__main__":
+    main()
