@@ -119,3 +119,13 @@ def test_a_snapshot_that_is_gone_is_not_asked_for_again_and_again() -> None:
 
     assert not some.transfers
     assert some.reads(0.0) == []
+
+
+def test_the_rest_of_a_snapshot_of_one_chunk_is_sent_again() -> None:
+    some = SnapshotSending(1, Pace(0), TOTAL)
+    some.start("b", META, 0.0)
+    send(some)
+
+    take(some, 136)  # the chunk was damaged from there on
+
+    assert send(some) == [136]

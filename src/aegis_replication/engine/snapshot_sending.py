@@ -116,7 +116,8 @@ class SnapshotSending:
         transfer.moved_ms = now_ms
         if offset > transfer.acknowledged:
             transfer.acknowledged = offset
-            if offset > transfer.sent:
+            # If the first chunk was the whole file, no further answer comes that would ask for the rest again.
+            if offset > transfer.sent or (not transfer.best and transfer.sent == transfer.total_bytes):
                 transfer.sent, transfer.is_reading = offset, False
             if offset > transfer.best:
                 transfer.best, transfer.falls, transfer.fell_to = offset, 0, None
