@@ -63,6 +63,10 @@ class MembersChecker:
                     "no lagging voter", f"{node} promotes {promoted}, which holds {held} and was added at entry {added}"
                 )
 
+    def forget(self, node: NodeId) -> None:
+        """Note that `node` has lost its log. A leader that can't know this yet may rightly promote it."""
+        self._added.pop(node, None)
+
     def on_sent(self, node: NodeId, target: NodeId, message: Message, replica: Replica) -> None:
         """Only who holds everything is told to take over (thesis §3.10), and nobody what its program doesn't know."""
         if isinstance(message, EntriesWanted) and self._format_highest(target) < FORMAT_NEEDED:

@@ -172,6 +172,7 @@ class Watch:
         self.machines[group].altered.discard(node)
         self.agreement[group].forget(node)
         self.levels[group].forget(node)
+        self.members[group].forget(node)
 
     def set_aside(self, node: NodeId) -> Callable[[], None]:
         """Another disk is mounted in the place of `node`'s; what comes back says that its own is there again."""
