@@ -71,7 +71,12 @@ class SnapshotFlow:
         """
         commands = self._commands
         is_idle = not self.snapshots.is_saving and self.restoring is None and not commands.unapplied
-        if is_idle and commands.applied >= self.least_index and not self._raft.repair.lacks_state and not commands.halted:
+        if (
+            is_idle
+            and commands.applied >= self.least_index
+            and not self._raft.repair.lacks_state
+            and not commands.halted
+        ):
             self.snapshots.save(self._machine, commands.applied, effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:
