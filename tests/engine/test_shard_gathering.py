@@ -57,3 +57,12 @@ def test_shards_divide_the_budgets_of_their_node(cluster):
 
     assert 4 * own.snapshot_log_bytes == whole.snapshot_log_bytes
     assert 4 * own.max_uncommitted_bytes == whole.max_uncommitted_bytes
+
+
+def test_the_heartbeats_of_all_shards_are_due_together(cluster):
+    for shard in (2, 3, 4, 5):
+        cluster.raft("n1", shard).current_role.deadline_ms += 7 * shard
+
+    cluster.pass_time(200, step_ms=1)
+
+    assert len({cluster.raft("n1", shard).deadline_ms for shard in (2, 3, 4, 5)}) == 1

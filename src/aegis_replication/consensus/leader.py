@@ -302,12 +302,20 @@ class Leader(Role):
             self._succession.on_declined(self.handover.target)
             self.handover = None
         self._is_member_step_due = True
-        self.deadline_ms = state.now_ms + state.config.heartbeat_interval_ms
+        self.deadline_ms = self._next_heartbeat_ms()
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
         self._is_heartbeat_due = True
         self.replication.on_heartbeat()
         self._begin_handover_if_better()
         return None
+
+    def _next_heartbeat_ms(self) -> float:
+        """Return when the next heartbeat is due. Those of a node's shards fall on one grid, and share their writes."""
+        state = self.state
+        interval_ms = state.config.heartbeat_interval_ms
+        if not state.configurations.current.placement:
+            return state.now_ms + interval_ms
+        return max((state.now_ms // interval_ms + 1) * interval_ms, state.now_ms + interval_ms / 4)
 
     def _reason_to_step_down(self) -> str | None:
         """Why this leader must not keep others from leading: it hears no majority, or its disk hangs (thesis §6.2)."""
