@@ -5,6 +5,7 @@ import shutil
 import sqlite3
 from collections.abc import Callable
 from importlib.util import module_from_spec, spec_from_file_location
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +86,7 @@ async def test_a_state_that_is_ahead_of_its_log_is_refused_and_stays_as_it_is(tm
     with pytest.raises(StorageError, match=r"own state stands at entry .*, and the log ends at"):
         await node_in(tmp_path).start()
 
-    with sqlite3.connect(tmp_path / "state-1.db") as db:
+    with closing(sqlite3.connect(tmp_path / "state-1.db")) as db:
         assert db.execute("select amount from accounts").fetchall() == [(3,)]
 
 
@@ -114,7 +115,7 @@ async def test_a_node_far_behind_gets_a_copy_of_the_database_and_keeps_it(tmp_pa
     for node in nodes:
         await node.stop()
 
-    with sqlite3.connect(tmp_path / f"state-{behind.id}.db") as db:
+    with closing(sqlite3.connect(tmp_path / f"state-{behind.id}.db")) as db:
         assert db.execute("select amount from accounts").fetchall() == [(60,)]
         _, index = db.execute("select term, log_index from position").fetchone()
     assert index > 60
