@@ -4,8 +4,8 @@ import asyncio
 import shutil
 import sqlite3
 from collections.abc import Callable
-from importlib.util import module_from_spec, spec_from_file_location
 from contextlib import closing
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 

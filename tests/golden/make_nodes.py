@@ -1,4 +1,4 @@
-"""Write an archive of the data directories of two whole nodes: one with keys and values, one with a replicated class.
+"""Write an archive of the data directories of whole nodes: with keys and values, a replicated class, and shards.
 
     PYTHONPATH=CHECKOUT/src python tests/golden/make_nodes.py tests/golden/nodes-COMMIT.tar.xz
 
@@ -42,6 +42,14 @@ async def fill(root: Path, numbers: range, snapshot_threshold: int) -> None:
             await asyncio.sleep(0.05)  # snapshots are written between turns
 
 
+async def fill_shards(root: Path) -> None:
+    async with aegis.open(root / "shards", shards=4, host="h1", snapshot_threshold=20) as db:
+        for number in range(WRITES):
+            async with db.transaction() as tx:
+                await tx.put(f"key/{number:02}", f"value {number}")
+                await tx.increment("total")
+
+
 def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Leave out who made the files, and the lock, which names a process."""
     member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
@@ -52,4 +60,5 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as made, tarfile.open(sys.argv[1], "x:xz") as archive:
         asyncio.run(fill(Path(made), range(WRITES - 10), snapshot_threshold=20))
         asyncio.run(fill(Path(made), range(WRITES - 10, WRITES), snapshot_threshold=1000))
+        asyncio.run(fill_shards(Path(made)))
         archive.add(made, ".", filter=without_owner)

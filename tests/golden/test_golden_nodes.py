@@ -8,12 +8,29 @@ from make_nodes import WRITES, Seats
 
 import aegis_replication as aegis
 
+WITH_SHARDS = ["nodes-3e86c43.tar.xz"]
 
-@pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz"])
-async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str, tmp_path: Path) -> None:
+
+def unpack(name: str, into: Path, *folders: str) -> None:
     with tarfile.open(Path(__file__).with_name(name)) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # there since Python 3.11.4
-        archive.extractall(tmp_path)
+        archive.extractall(into, [member for member in archive if member.name.startswith(folders)])
+
+
+@pytest.mark.parametrize("name", WITH_SHARDS)
+async def test_a_sharded_node_goes_on_with_its_catalog_and_transactions(name: str, tmp_path: Path) -> None:
+    unpack(name, tmp_path, "./shards")
+
+    async with aegis.open(tmp_path / "shards") as db:
+        found = [(await db.get(f"key/{number:02}")).value for number in range(WRITES)]
+
+        assert found == [b"value %d" % number for number in range(WRITES)]
+        assert (len(await db.shard_map()), await db.increment("total")) == (4, WRITES + 1)
+
+
+@pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz", *WITH_SHARDS])
+async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str, tmp_path: Path) -> None:
+    unpack(name, tmp_path, "./keys", "./seats")
 
     async with aegis.open(tmp_path / "keys") as db:
         found = [(item.key, item.value, item.version) async for item in db.scan()]
