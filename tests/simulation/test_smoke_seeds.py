@@ -27,6 +27,7 @@ MUTANTS: dict[str, int | str] = json.loads(Path(__file__).with_name("found_by.js
 REGRESSIONS = {
     20: "an append acknowledged while a snapshot was on its way left the guess of what to send next behind",
     52: "the same, with acknowledgements that had waited for the disk",
+    280: "a node that was removed, emptied and added during one comparison was blamed for its former state",
     1454: "the simulator compared a survivor's state while a command that its client gave up was still on its way",
     2102: "the simulator spoiled a snapshot amid an upgrade, where the leader's old program could send no other",
     3708: "the simulator wiped a voter while the only other disk with what was acknowledged was damaged",

@@ -176,6 +176,7 @@ class StateComparison:
             self._due_ms = now_ms + self._every_ms / 5  # soon: the former leader's last one may have been cut off
         connected = self._raft.introductions
         if self._current is not None:
+            self._current.forget_removed(self._raft.configuration.members)
             if self._current.is_over(connected, now_ms):
                 ended, self._current = self._current, None
                 self._due_ms = now_ms + ended.pause_ms
@@ -246,6 +247,12 @@ class Comparison:
         # Until when the others may answer, and the pause afterwards. Both are set with the leader's own digest.
         self.until_ms = inf
         self.pause_ms = 0.0
+
+    def forget_removed(self, members: frozenset[NodeId]) -> None:
+        """Drop the digests of nodes that are no members any more: one that is added again has another state."""
+        for node in self.asked - members:
+            self.answers.pop(node, None)
+        self.asked &= members
 
     def is_over(self, connected: Container[NodeId], now_ms: float) -> bool:
         """Whether all nodes that are still connected have answered, or the time for it is over."""
