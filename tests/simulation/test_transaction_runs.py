@@ -8,7 +8,7 @@ from aegis_replication.simulation.recording import save_recording
 
 
 def test_transactions_keep_their_promises_under_faults() -> None:
-    report = run_many(range(2), transactions=True, workers=1)
+    report = run_many([0, 195], transactions=True, workers=1)  # 195: the leaders of two shards never spoke before
 
     assert report.is_good, "\n".join(map(str, report.failures))
     assert report.transactions

@@ -107,13 +107,13 @@ class Settler:
             self.on_message(shard, Settle(msgspec.msgpack.encode(command)), effects)
 
     def _next_hop(self, shard: GroupId, replica: Replica | None) -> NodeId | None:
-        """Return a connected node that leads `shard`, or else one that holds it; None if there is neither."""
+        """Return a node that leads `shard`, or else one that holds it, a connected one if any is known; or None."""
         connected = self._home.raft.introductions.keys() - {self._home.node}
         if replica is not None and replica.raft.leader in connected:
             return replica.raft.leader
         placement = self._saved.catalog.placements.get(shard)
-        holders = [node for node in placement.holders if node in connected] if placement else []
-        return self._random.choice(holders) if holders else None
+        holders = [node for node in placement.holders if node != self._home.node] if placement else []
+        return self._random.choice([node for node in holders if node in connected] or holders) if holders else None
 
     def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
         """Give a settling command to a replica that leads, unless the same one is under way there."""
