@@ -59,13 +59,14 @@ async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
         assert each["aegis_raft_applied_index", "1"] >= 50
         assert each["aegis_raft_apply_lag_entries", "1"] == 0
         assert each["aegis_loop_lag_seconds_count",] > 0
-        assert each["aegis_loop_turns_total",] > 50
+        assert each["aegis_loop_turns_total",] > 0  # a follower that lags takes many entries in one turn
         assert each["aegis_wal_fsync_duration_seconds_count",] > 0
         assert each["aegis_wal_bytes_total",] > 50 * len("nobody-may-see")
         assert 0 < each["aegis_disk_free_bytes",] < each["aegis_disk_size_bytes",]
         assert {peer: each["aegis_peer_connected", peer] for peer in cluster.nodes if peer != name} == dict.fromkeys(
             set(cluster.nodes) - {name}, 1
         )
+    assert samples[leader]["aegis_loop_turns_total",] > 50
     assert samples[leader]["aegis_raft_proposals_total", "1"] >= 50
     assert samples[leader]["aegis_raft_proposal_duration_seconds_count", "1"] >= 50
     assert samples[leader]["aegis_door_requests_total", "clients"] >= 50
