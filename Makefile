@@ -37,7 +37,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws sync lock docs clean
+.PHONY: help install demo test test-long test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -64,13 +64,16 @@ $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
-test: install ## all tests; TESTS=tests/paper for a part
-	$(BIN)/pytest $(TESTS) -n $(WORKERS) --dist loadgroup
+test: install ## the tests of every change; TESTS=tests/paper for a part
+	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
+
+test-long: install ## the tests that take too long for `make test`
+	$(BIN)/pytest $(TESTS) -m long -n $(WORKERS) --dist loadgroup
 
 test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproject.toml admits
 	$(BIN)/python -m venv --clear $(LOWEST_VENV)
 	$(LOCK_VENV)/bin/uv pip install --quiet --python $(LOWEST_VENV)/bin/python --resolution lowest-direct \
-		--group build -r pyproject.toml --extra cli --extra fast --extra http --extra test
+		--group build -r pyproject.toml --extra all --extra test
 	$(LOWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
 	$(LOWEST_VENV)/bin/pytest $(TESTS) --ignore=tests/process -n $(WORKERS) --dist loadgroup
 
@@ -112,7 +115,7 @@ sync: install ## write the blocking API, src/aegis_replication/sync/, from the a
 	$(BIN)/python tools/make_sync.py
 
 lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_ARGS=--upgrade for newer versions)
-	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra cli --extra fast --extra http --extra test --group dev -o requirements/dev.txt
+	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
 
