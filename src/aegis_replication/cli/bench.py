@@ -1,4 +1,4 @@
-"""The commands of `aegis bench`: writes and reads per second, and the time without a leader."""
+"""The commands of `aegis bench`: writes and reads per second, the time without a leader, the cost of shards."""
 
 import tempfile
 from pathlib import Path
@@ -8,6 +8,7 @@ from cyclopts import App, Parameter
 
 from aegis_replication.bench.failover import FailoverBench, run_failover
 from aegis_replication.bench.kv import KvBench, run_kv
+from aegis_replication.bench.shards import run_shards
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
@@ -15,10 +16,11 @@ from aegis_replication.cli.output import print_record, say
 
 app = App(
     name="bench",
-    help="Measure durable writes, linearizable reads, and failover.",
+    help="Measure durable writes, linearizable reads, failover, and the cost of shards.",
     help_epilogue=examples(
         "aegis bench kv --local 3 --clients 64",
         "aegis bench failover --how kill",
+        "aegis bench shards --groups 64 --idle",
     ),
 )
 
@@ -189,3 +191,46 @@ def failover(
     columns = [name for name in figures if name != "runs"] if format.output == "table" else []
     print_record(figures, format.output, columns=columns)
     return endings.OK
+
+
+@app.command(
+    help_epilogue=examples("aegis bench shards --groups 64 --idle -o json", "aegis bench shards --groups 16 --local 5")
+)
+def shards(
+    *,
+    groups: int = 64,
+    idle: Annotated[bool, Parameter(negative=())] = False,
+    local: int = 3,
+    seconds: float = 10.0,
+    warmup_seconds: float = 2.0,
+    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
+    data: Path | None = None,
+    format: Format = FORMAT,
+) -> int:
+    """Start a sharded cluster, and measure the processor time and the memory that it costs each node.
+
+    cpu_percent is the share of one core that a node uses, as the mean over all nodes.
+
+    Parameters
+    ----------
+    groups
+        How many shards. Each has three replicas.
+    idle
+        Send no requests; else 64 clients write, as in `aegis bench kv`.
+    local
+        How many nodes to start on this machine.
+    seconds
+        Measured time, after the warm-up.
+    warmup_seconds
+        Not measured.
+    loop
+        The nodes' event loop.
+    data
+        Where the nodes' directories are made, and removed again; else the system's directory for such things.
+    """
+    bench = KvBench(
+        local=local, shards=groups, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data
+    )
+    figures = run_shards(bench, say, is_idle=idle)
+    print_record(figures, format.output)
+    return endings.ERROR if figures.get("errors") else endings.OK
