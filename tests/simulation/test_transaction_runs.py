@@ -15,6 +15,16 @@ def test_transactions_keep_their_promises_under_faults() -> None:
     assert report.faults["coordinator_died"]
 
 
+@pytest.mark.long
+def test_an_older_program_meets_no_command_that_it_cannot_read() -> None:
+    right, mistaken = run(6, transactions=True), run(6, mutant="older_member_not_checked")
+
+    assert right.is_good, right.failures
+    assert right.faults["node_upgraded"]
+    assert right.transactions
+    assert [each.invariant for each in mistaken.failures] == ["all members read the log"]
+
+
 def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> None:
     report = run_many(range(20), mutant="read_overlooks_lock", workers=1, stop_at_first=True)
 

@@ -51,10 +51,9 @@ from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
 from aegis_replication.simulation.plan import Plan, about_beginnings, draw_plan
 from aegis_replication.simulation.pressure import about_pressure
-from aegis_replication.simulation.shards import tellers
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.shards.play import SHARDED_COUNTED, ShardedPlay
-from aegis_replication.simulation.shards.transactions import SHARDS, TransactionPlay
+from aegis_replication.simulation.shards.transactions import SHARDS, TRANSACTIONS_COUNTED, TransactionPlay
 from aegis_replication.simulation.solitude import about_solitude
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
@@ -155,7 +154,7 @@ def run(
             violation = violation_of(play.cluster, InvariantBroken("no error of the simulation's own", repr(error)))
     report = _report(play.cluster, violation, undecided, mutant, machine)
     if isinstance(play, TransactionPlay):
-        faults = report.faults | {kind: play.cluster.faults[kind] for kind in tellers.COUNTED}
+        faults = report.faults | {kind: play.cluster.faults[kind] for kind in TRANSACTIONS_COUNTED}
         return msgspec.structs.replace(report, faults=faults, transactions=len(play.ledger.committed))
     return report
 

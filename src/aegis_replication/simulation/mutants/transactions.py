@@ -5,14 +5,18 @@ from typing import Any
 
 from aegis_replication.cross_shard import settling
 from aegis_replication.cross_shard.coordinator import Coordinator
+from aegis_replication.engine.shards import requests
 from aegis_replication.engine.shards.settler import Settler
 from aegis_replication.engine.waits import LockWaits, Waiter
 from aegis_replication.log import Entry
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
+from aegis_replication.simulation.shards.tellers import Teller
+from aegis_replication.simulation.workload import Pending
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.footprints import Footprint
 from aegis_replication.state_machine.intents import Intent, Intents
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.member_programs import MemberPrograms
 from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 from aegis_replication.state_machine.two_phase import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
@@ -90,9 +94,17 @@ def _wake_reads_early(take_ready: Any, waits: LockWaits, replies: Any) -> list[W
     return list(take_ready(waits, replies))
 
 
-def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
+def _commit_in_new_session(give_up: Any, teller: Teller, waiting: Pending) -> None:
+    """Send a Commit again in a new session when its own session has expired."""
+    shard, body = waiting.asked.group, waiting.asked.body
+    if isinstance(body, Commit) and teller.sessions.get(shard) is not waiting.session:
+        teller._awaited.add(teller._post(shard, body))
+    give_up(teller, waiting)
+
+
+def _mutant(name: str, leaves_out: str, *patches: Patch) -> Mutant:
     """Return a mutant whose runs have transactions."""
-    return Mutant(name, leaves_out, (patch,), transactions=True)
+    return Mutant(name, leaves_out, patches, transactions=True)
 
 
 TRANSACTIONS = (
@@ -139,6 +151,17 @@ TRANSACTIONS = (
         "closed_only_in_window",
         "a sequence above its session's window counts as closed",
         around(SessionMachine, "close_sequence", _close_in_window),
+    ),
+    _mutant(
+        "commit_in_new_session",
+        "a commit whose session has expired is sent again in a new one, and the anchor takes it",
+        around(Teller, "_give_up", _commit_in_new_session),
+        instead(requests, "_check_transaction", lambda *arguments: None),
+    ),
+    _mutant(
+        "older_member_not_checked",
+        "a leader logs two-phase commit although a member's program can't read it",
+        instead(MemberPrograms, "complete", lambda programs, command: command),
     ),
     _mutant(
         "silence_is_abort", "a commit without an answer counts as aborted", around(Coordinator, "end", _end_with_abort)

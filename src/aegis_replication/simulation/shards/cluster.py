@@ -43,6 +43,7 @@ class ShardedCluster(Cluster):
 
     def __init__(self, nodes: int, sharding: Sharding, *, zones: int = 1, **options: Any) -> None:
         self.sharding, self._zones = sharding, zones
+        self.commands = b""  # that the program of a new node reads; only runs with an upgrade describe them
         # The ids and ranges of the shards. Only the catalog knows their nodes.
         self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
@@ -53,6 +54,7 @@ class ShardedCluster(Cluster):
         super()._make_host(name, is_founder=is_founder)
         host, site = self.hosts[name], Site(zone=f"zone {len(self.hosts) % self._zones}")
         host.options = ShardOptions(self.sharding if is_founder else None, site)
+        host.commands = self.commands
         host.settings.limits = replace(host.settings.limits, chunk_bytes=_CHUNK_BYTES)
         return host
 

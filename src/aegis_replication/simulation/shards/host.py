@@ -14,8 +14,10 @@ from aegis_replication.engine.shards.specs import ShardOptions
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.log import RecoveredGroup
+from aegis_replication.simulation.checkers.machines import WatchedMachine
 from aegis_replication.simulation.host import Host
 from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.member_programs import MemberPrograms
 
 
 class WatchedEngine(ShardedEngine):
@@ -33,6 +35,8 @@ class WatchedEngine(ShardedEngine):
         """Return a new replica, whose machine reports to the checker of its group."""
         watched = replace(spec, machine=self._make_machine(self.node, group))
         replica = self.opened[group] = super()._make_replica(group, watched, founding)
+        if spec.introduction.commands and isinstance(watched.machine, WatchedMachine):
+            replica.programs = MemberPrograms(watched.machine.inner)
         return replica
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
@@ -44,10 +48,11 @@ class WatchedEngine(ShardedEngine):
 class ShardedHost(Host):
     """A host whose processes run the catalog's group, and the shards that the catalog places there."""
 
-    __slots__ = ("options",)
+    __slots__ = ("commands", "options")
 
     engine: WatchedEngine
     options: ShardOptions
+    commands: bytes  # that its program reads, for handshakes; b"" in runs without an upgrade
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> WatchedEngine:
         """Return an engine for the catalog's group and all shards on the disk."""
@@ -79,8 +84,8 @@ class ShardedHost(Host):
         """What the node says of itself in a handshake."""
         if self.is_up:
             return self.told_introduction
-        founding = self.options.founding
-        return replace(super().introduction, is_sharded=True, sharding=founding.describe() if founding else "")
+        sharding = self.options.founding.describe() if self.options.founding else ""
+        return replace(super().introduction, is_sharded=True, sharding=sharding, commands=self.commands)
 
     def stall_snapshots(self, duration_ms: float) -> None:
         """Write no snapshot for `duration_ms`, as behind a large one. The node acts on an old catalog meanwhile."""

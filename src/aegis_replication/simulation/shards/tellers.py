@@ -17,7 +17,13 @@ from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.two_phase import PATIENCE_MS, Commit, Prepare, Vote
 
-COUNTED: Final = ("coordinator_died", "coordinator_stalled", "commit_abandoned", "commit_unanswered")
+COUNTED: Final = (
+    "coordinator_died",
+    "coordinator_stalled",
+    "commit_abandoned",
+    "commit_unanswered",
+    "sessions_flooded",
+)
 
 _ACCOUNTS: Final = (b"account/", b"account0")
 _MARKS: Final = (b"mark/", b"mark0")
@@ -154,10 +160,20 @@ class Teller(RoutingClient):
                         faults["coordinator_died"] += 1
                         return False
                     faults["coordinator_stalled"] += 1
+                    if random.random() < 0.3:
+                        self._flood_sessions(coordinator.anchor)
                     yield random.uniform(100.0, 900.0)
             return True
         finally:
             session.next_sequence = reserved + 1
+
+    def _flood_sessions(self, shard: GroupId) -> None:
+        """Open sessions that stay unused. A shard with little room forgets this teller's session for them."""
+        self._cluster.faults["sessions_flooded"] += 1
+        own = dict(self.sessions)
+        for _ in range(6):
+            self._open(shard)
+        self.sessions = own
 
     def _settle(self, steps: list[settling.Step]) -> None:
         """Send settling steps, without waiting for them."""

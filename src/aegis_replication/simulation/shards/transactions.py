@@ -5,11 +5,15 @@ from typing import Final
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
+from aegis_replication.simulation.shards import tellers, upgrades
 from aegis_replication.simulation.shards.play import ShardedPlay
 from aegis_replication.simulation.shards.tellers import Teller, check_sum
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.catalog import shard_machine
+
+TRANSACTIONS_COUNTED: Final = (*tellers.COUNTED, *upgrades.COUNTED)
+"""The kinds of faults that only runs with transactions count."""
 
 SHARDS: Final = 3
 """How many shards a run with transactions has, unless told otherwise."""
@@ -48,6 +52,15 @@ class TransactionPlay(ShardedPlay):
             client.pause_ms *= 4  # the time of a run goes to the tellers
         self._tellers = [Teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_TELLERS)]
         cluster.clients.update({teller.index: teller for teller in self._tellers})
+
+    def to_the_end(self) -> None:
+        """Play the run. Some runs begin with a rolling upgrade."""
+        random = self.cluster.clock.random("upgrade")
+        if random.random() < 0.15:
+            for teller in self._tellers:
+                teller.begin()
+            upgrades.upgrade_node_by_node(self.cluster, random)
+        super().to_the_end()
 
     def _heal(self) -> None:
         """Let the cluster come to rest. Then its leaders must settle everything, and no money may be missing."""

@@ -1,0 +1,76 @@
+"""A rolling upgrade from a program whose shards know no two-phase commit, while tellers already ask for it."""
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Final
+
+import msgspec
+
+from aegis_replication.errors import InvalidCommand, InvariantBroken
+from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.log import Entry
+from aegis_replication.simulation.checkers.machines import WatchedMachine
+from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.state_machine.base import Machine, Steps
+from aegis_replication.state_machine.catalog import shard_machine
+from aegis_replication.state_machine.commands import Command
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.member_programs import describe_commands
+from aegis_replication.state_machine.sessions import SessionMachine
+
+COUNTED: Final = ("node_upgraded",)
+
+_PLAIN_COMMANDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, Command | None]])
+
+
+class _OlderMachine(WatchedMachine):
+    """The machine of a shard in a program that reads only plain commands."""
+
+    __slots__ = ()
+
+    def check(self, command: bytes) -> None:
+        """Raise InvalidCommand for a command of two-phase commit."""
+        if not _is_plain(self.join([command])):
+            raise InvalidCommand(f"{self._node} doesn't know this command")
+        super().check(command)
+
+    def apply_in_steps(self, entry: Entry) -> Steps:
+        """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""
+        if not _is_plain(entry.payload):
+            raise InvariantBroken("all members read the log", f"the program of {self._node} can't read {entry.id}")
+        return super().apply_in_steps(entry)
+
+
+def _is_plain(payload: bytes | memoryview) -> bool:
+    """Return whether an entry's payload holds only plain commands."""
+    try:
+        _PLAIN_COMMANDS.decode(payload)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _make_older_machine(cluster: ShardedCluster, node: NodeId, group: GroupId) -> Machine:
+    """Return the machine that the older program has for `group`."""
+    machine = cluster.watch.make_machine(node, group)
+    if isinstance(machine, WatchedMachine):
+        return _OlderMachine(machine.inner, node, cluster.watch.machines[group])
+    return machine
+
+
+def upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
+    """Restart a new cluster with the older program, and then one node after the other with the present one."""
+
+    def restart(node: NodeId, make_machine: Callable[[NodeId, GroupId], Machine], commands: bytes) -> None:
+        cluster.stop(node)
+        cluster.hosts[node].settings.make_machine, cluster.hosts[node].commands = make_machine, commands
+        cluster.start(node)
+
+    cluster.commands = describe_commands(shard_machine())
+    for node in cluster.nodes:
+        restart(node, partial(_make_older_machine, cluster), describe_commands(SessionMachine(KeyValueMachine())))
+    for node in random.sample(cluster.nodes, len(cluster.nodes)):
+        cluster.run(random.uniform(2.0, 5.0) * cluster.period_ms)
+        restart(node, cluster.watch.make_machine, cluster.commands)
+        cluster.faults["node_upgraded"] += 1
