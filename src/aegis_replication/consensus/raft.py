@@ -131,6 +131,10 @@ class Raft(ReplicaView):
 
     # --- input: the catalog, for a shard ---
 
+    def set_config(self, config: RaftConfig) -> None:
+        """Use other limits and timeouts from now on. A deadline that is already set stays."""
+        self._state.config = config
+
     def listen_to_all(self) -> None:
         """Take messages of all connected nodes: while this replica was away, all members may have changed."""
         self._state.listens_to_all = True

@@ -29,7 +29,7 @@ from aegis_replication.engine.shards.manager import Manager
 from aegis_replication.engine.shards.requests import ShardRequests
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
 from aegis_replication.engine.shards.settler import Settler
-from aegis_replication.engine.shards.specs import ShardOptions, shard_introduction, shard_spec
+from aegis_replication.engine.shards.specs import ShardOptions, shard_config, shard_introduction, shard_spec
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup
@@ -146,6 +146,7 @@ class ShardedEngine(ReplicationEngine):
         if CATALOG_GROUP in collected:
             if is_revised := self._saved.advance(effects):
                 self._requests.set_catalog(self.catalog)
+                self._update_settings()
             if is_revised or self.now_ms >= self._next_period_ms:
                 self._next_period_ms = self.now_ms + self._period_ms
                 self._follow_catalog(effects)
@@ -154,6 +155,13 @@ class ShardedEngine(ReplicationEngine):
             self._send_report(effects)
         if (is_report_due or CATALOG_GROUP in collected) and self.manager.advance(effects):
             self._replica(CATALOG_GROUP)
+
+    def _update_settings(self) -> None:
+        """Give the shards the budgets and timeouts that suit their number in the present catalog."""
+        config = shard_config(self.home.raft.config, self.catalog)
+        for shard, replica in self.replicas.items():
+            if shard in self.catalog.placements:
+                replica.raft.set_config(config)
 
     def _is_named(self) -> bool:
         """Whether the catalog means this very data directory. A new one must not take the places of a lost one."""

@@ -1,4 +1,4 @@
-"""What the replica of a shard starts from: its share of the node's budgets, and its first configuration."""
+"""The settings of a shard's replica: its share of the node's budgets, its timeouts and its first configuration."""
 
 from collections.abc import Callable
 from typing import Final
@@ -6,16 +6,19 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication.consensus.config import MEBIBYTE
+from aegis_replication.consensus.config import MEBIBYTE, RaftConfig
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.engine.spec import GroupSpec
+from aegis_replication.ids import NodeId
 from aegis_replication.log import NOTHING
 from aegis_replication.shard.catalog import Catalog, Placement, Sharding
 from aegis_replication.shard.planning import Site
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.catalog import shard_machine
 
+_REPLICAS_PER_STRETCH: Final = 16
+_STRETCH_MAX: Final = 10
 _SHARE_BYTES_MIN: Final = 4 * MEBIBYTE
 _BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log_bytes", "trailing_bytes")
 
@@ -30,20 +33,42 @@ class ShardOptions(msgspec.Struct, frozen=True):
 
 def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> GroupSpec:
     """Return `spec`, which has the settings of the whole node, as the replica of a shard needs it."""
-    usual = len(catalog.placements) * catalog.sharding.replication_factor // len(catalog.nodes)
-    count = max(usual, len(catalog.held_by(spec.config.node_id)))
-
-    def share(budget: int) -> int:
-        return min(budget, max(budget // count, _SHARE_BYTES_MIN))
-
-    budgets = {name: share(getattr(spec.config, name)) for name in _BUDGETS}
+    read_bytes = _share(spec.limits.waiting_read_bytes, spec.config.node_id, catalog)
     return replace(
         spec,
-        config=spec.config.replace(priority=min(spec.config.priority, 1), **budgets),
-        limits=replace(spec.limits, waiting_read_bytes=share(spec.limits.waiting_read_bytes)),
+        config=shard_config(spec.config, catalog),
+        limits=replace(spec.limits, waiting_read_bytes=read_bytes),
         bootstrap=first_configuration(placement),
         introduction=shard_introduction(spec.introduction),
     )
+
+
+def shard_config(config: RaftConfig, catalog: Catalog) -> RaftConfig:
+    """Return the settings of each shard on a node that has `config`.
+
+    The shards share the node's budgets. With many shards, heartbeat interval and election timeout grow by one factor,
+    so that idle shards cost little. The factor follows from the catalog alone, so all nodes agree on it.
+    """
+    stretch = min(max(_replicas_per_node(catalog) // _REPLICAS_PER_STRETCH, 1), _STRETCH_MAX)
+    return config.replace(
+        priority=min(config.priority, 1),
+        heartbeat_interval=stretch * config.heartbeat_interval_ms,
+        election_timeout_min=stretch * config.election_timeout_min_ms,
+        election_timeout_max=stretch * config.election_timeout_max_ms,
+        **{name: _share(getattr(config, name), config.node_id, catalog) for name in _BUDGETS},
+    )
+
+
+def _replicas_per_node(catalog: Catalog) -> int:
+    """Return how many replicas each node holds if they are spread evenly."""
+    nodes = max(len(catalog.nodes), catalog.sharding.replication_factor)
+    return len(catalog.placements) * catalog.sharding.replication_factor // nodes
+
+
+def _share(budget: int, node: NodeId, catalog: Catalog) -> int:
+    """Return one shard's share of a node's budget of bytes."""
+    count = max(_replicas_per_node(catalog), len(catalog.held_by(node)), 1)
+    return min(budget, max(budget // count, _SHARE_BYTES_MIN))
 
 
 def first_configuration(placement: Placement) -> Configuration | None:
