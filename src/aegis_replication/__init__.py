@@ -18,6 +18,7 @@ _HOMES = {
     "LocalCluster": "local",
     "restore": "local",
     "Sharding": "shard.catalog",
+    "Tls": "transport.tls",
     # what it takes and answers
     "KeyValue": "state_machine.commands",
     "Page": "state_machine.commands",

@@ -66,6 +66,7 @@ from aegis_replication.state_machine.user import query as query
 from aegis_replication.transaction import Transaction as Transaction
 from aegis_replication.transaction import TransactionCoordinator as TransactionCoordinator
 from aegis_replication.transaction import TwoPhaseCommit as TwoPhaseCommit
+from aegis_replication.transport.tls import Tls as Tls
 from aegis_replication.vector_clock import VectorClock as VectorClock
 
 __version__: str

@@ -35,6 +35,7 @@ from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from aegis_replication.transport.tls import Credentials, load_credentials
 
 StorageLike: TypeAlias = Storage | str | os.PathLike[str] | None
 """A directory, a Storage, or None (also "memory") to keep all in memory, for as long as the node lives."""
@@ -61,10 +62,11 @@ async def make_node(config: NodeConfig) -> Node:
         if not holds_data(config.node.data):
             raise ConfigError(founding_refusal)
     raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
+    credentials = load_credentials(config.tls(), config.node_id)
     with contextlib.ExitStack() as unless_made:
         # First for a new directory: a start that fails for a port leaves none behind.
         ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
-        is_sharded = not has_identity(config.node.data) and await _begins_sharded(config, shards)
+        is_sharded = not has_identity(config.node.data) and await _begins_sharded(config, shards, credentials)
         storage = open_storage(
             config.node.data, config.cluster.name, config.node_id, joins=joins, is_sharded=is_sharded
         )
@@ -91,24 +93,25 @@ async def make_node(config: NodeConfig) -> Node:
             shard_limits=value_limits,
         ),
         storage=storage,
-        peers=TcpPeerTransport(own, config.peers, listen=peers, random=Random()),
+        peers=TcpPeerTransport(own, config.peers, listen=peers, random=Random(), credentials=credentials),
         client_ports=[
             TcpClientPort(
                 own,
                 listen=clients,
                 peer_address=config.peer_listen,
                 limits=port_limits(config.raft.max_uncommitted_bytes),
+                credentials=credentials,
             )
         ],
         machines={DATA_GROUP: machine},
     )
 
 
-async def _begins_sharded(config: NodeConfig, shards: ShardSettings) -> bool:
+async def _begins_sharded(config: NodeConfig, shards: ShardSettings, credentials: Credentials | None) -> bool:
     """Return whether a new directory is for a sharded cluster. Raises ConfigError if a founder's settings are bad."""
     if config.cluster.join:
-        async with _answering_probes(config, "waits for the cluster that it is to join"):
-            return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join)
+        async with _answering_probes(config, "waits for the cluster that it is to join", credentials):
+            return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join, credentials)
     shards.check_founding(len(config.peers) + 1)
     return bool(shards.given)
 
@@ -130,6 +133,11 @@ def open_ports(node: Node) -> str:
     return ", ".join(listed)
 
 
+def credentials_of(node: Node) -> Credentials | None:
+    """Return the TLS credentials of a node that `make_node` has made; None if it has none."""
+    return node.peer_transport.credentials if isinstance(node.peer_transport, TcpPeerTransport) else None
+
+
 class AdminPort(Protocol):
     """A port for operators' tools, beside those for clients and peers."""
 
@@ -142,7 +150,9 @@ class AdminPort(Protocol):
         """Close everything."""
 
 
-def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPort:
+def make_http_port(
+    node: Node, listen: str, *, setting: str = "http", credentials: Credentials | None = None
+) -> AdminPort:
     """Return the node's port for probes and monitoring at "host:port", which the caller starts and stops.
 
     Raises ConfigError, which names the `setting`, when a package that it needs isn't installed.
@@ -152,7 +162,7 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
         from aegis_replication.admin_http.metrics import Source, metrics_page
         from aegis_replication.admin_http.pages import pages
         from aegis_replication.admin_http.port import HttpPort
-    made = HttpPort(node.id, listen=listen, setting=setting)
+    made = HttpPort(node.id, listen=listen, setting=setting, credentials=credentials)
     sources: list[Source] = [partial(node_figures, node), partial(http_figures, made)]
     if isinstance(node.peer_transport, TcpPeerTransport):
         sources.append(partial(peer_figures, node.peer_transport))
@@ -162,7 +172,7 @@ def make_http_port(node: Node, listen: str, *, setting: str = "http") -> AdminPo
 
 
 @contextlib.asynccontextmanager
-async def _answering_probes(config: NodeConfig, why: str) -> AsyncIterator[None]:
+async def _answering_probes(config: NodeConfig, why: str, credentials: Credentials | None) -> AsyncIterator[None]:
     """Tell probes during the block that the process is alive, and `why` it has no node yet."""
     if not config.node.http:
         yield
@@ -171,7 +181,7 @@ async def _answering_probes(config: NodeConfig, why: str) -> AsyncIterator[None]
         from aegis_replication.admin_http.metrics import metrics_page
         from aegis_replication.admin_http.pages import waiting_pages
         from aegis_replication.admin_http.port import HttpPort
-    port = HttpPort(config.node_id, listen=config.node.http, setting="node.http")
+    port = HttpPort(config.node_id, listen=config.node.http, setting="node.http", credentials=credentials)
     port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [Figure("aegis_node_ready", 0)]]))
     await port.start()
     try:

@@ -41,6 +41,7 @@ from aegis_replication.transport.memory_clients import MemoryClientPort
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from aegis_replication.transport.tls import Tls, load_credentials
 
 log = logging.getLogger("aegis.node")
 
@@ -96,6 +97,7 @@ class EmbeddedNode:
         local_ports: LocalPorts | None = None,
         addresses: Addresses | None = None,
         http: str = "",
+        tls: Tls | None = None,
         insecure: bool = False,
         joins: bool = False,
         shards: ShardSettings | None = None,
@@ -130,10 +132,13 @@ class EmbeddedNode:
         self.checks_peers = True
         self._check_advertised()
         self._exposed = _exposed_setting(raft, {"http": http, **msgspec.structs.asdict(self._addresses)})
+        self.credentials = load_credentials(tls, self.id)
+        if self.credentials and self.credentials.is_required:
+            self._exposed = ""
         if self._exposed and not insecure:
             raise ConfigError(
-                f"{self._exposed}: other machines can connect there, and traffic is not encrypted yet; use "
-                "127.0.0.1, or pass insecure=True in a network you trust"
+                f"{self._exposed}: other machines can connect there, and TLS is not required; pass tls=aegis.Tls(...), "
+                "use 127.0.0.1, or pass insecure=True in a network you trust"
             )
 
     @property
@@ -180,7 +185,7 @@ class EmbeddedNode:
                 port = await take_port(self._addresses.listen, what="listen")
             node = self._assemble(storage, machine, port)
             if self._http:
-                self.http_port = make_http_port(node, self._http)
+                self.http_port = make_http_port(node, self._http, credentials=self.credentials)
                 await self.http_port.start()
             await node.start()
         except BaseException:
@@ -255,7 +260,8 @@ class EmbeddedNode:
         self.local_ports[self.id] = LocalPort(local_port, asyncio.get_running_loop())
         client_ports: list[ClientPort] = [local_port]
         if port is not None:
-            client_ports.append(TcpClientPort(own, listen=port, limits=port_limits(raft.max_uncommitted_bytes)))
+            limits = port_limits(raft.max_uncommitted_bytes)
+            client_ports.append(TcpClientPort(own, listen=port, limits=limits, credentials=self.credentials))
         return Node(
             NodeOptions(
                 config=raft,
@@ -289,7 +295,9 @@ class EmbeddedNode:
                 f"peers: no address for {', '.join(missing)}: give every node's, this one's too, "
                 f"as {{{missing[0]!r}: '127.0.0.1:7101', ...}}; or ids alone for nodes in this program"
             )
-        return TcpPeerTransport(own, raft.addresses, listen=self._peer_listen, random=Random())
+        return TcpPeerTransport(
+            own, raft.addresses, listen=self._peer_listen, random=Random(), credentials=self.credentials
+        )
 
     @property
     def _peer_listen(self) -> str:

@@ -10,6 +10,7 @@ from aegis_replication.client.client import connect
 from aegis_replication.errors import AegisError, ChangePending, IncompatibleVersion, Retryable, WrongIdentity
 from aegis_replication.node import Node
 from aegis_replication.shard.catalog import CATALOG_VOTERS
+from aegis_replication.transport.tls import Tls
 
 log = logging.getLogger("aegis.node")
 
@@ -18,7 +19,7 @@ PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
 
 
-async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True) -> None:
+async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True, tls: Tls | None = None) -> None:
     """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
 
     The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
@@ -46,7 +47,7 @@ async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True) -
     while not _is_member(node):
         pause = PAUSE_SECONDS
         try:
-            async with connect("aegis://" + ",".join(addresses), cluster=node.options.cluster) as database:
+            async with connect("aegis://" + ",".join(addresses), cluster=node.options.cluster, tls=tls) as database:
                 members = await database.members(timeout=ATTEMPT_SECONDS)
                 _check_format(node, members)
                 await database.add_node(

@@ -34,6 +34,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.storage.directory import has_identity, read_identity
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.memory import MemoryNetwork
+from aegis_replication.transport.tls import Tls
 
 SIZE_MAX: Final = 9
 START_SECONDS: Final = 60.0  # for the first election; even a machine that is short of everything manages in that time
@@ -52,6 +53,7 @@ def open(
     cluster: str = "aegis",
     state_machine: MachineLike = None,
     own_thread: bool = False,
+    tls: Tls | None = None,
     insecure: bool = False,
     joins: bool = False,
     shards: int | Sharding | None = None,
@@ -78,7 +80,8 @@ def open(
     * `cluster`: the cluster's name. Nodes and clients of another one are refused.
     * `joins=True`: found no cluster, and wait until a running one adds this node (`add_node`, `replace_node`). `peers`
       needs only this node's own address then.
-    * `insecure=True`: allow addresses beyond this machine, although connections aren't encrypted.
+    * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
+    * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
     * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
       where it listens, as behind the ports of a container.
@@ -119,6 +122,7 @@ def open(
         local_ports=LocalPorts() if is_alone else None,
         addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
         http=http,
+        tls=tls,
         insecure=insecure,
         joins=joins,
         shards=shard_arguments(shards, host, zone),
@@ -169,7 +173,9 @@ class Database(Client):
     def __init__(self, member: EmbeddedNode, *, own_thread: bool = False, timeout: float = TIMEOUT_SECONDS) -> None:
         raft = member.raft
         endpoints = [member.id] if raft.addresses else [member.id, *raft.peers]
-        super().__init__(LocalDialer(member.local_ports, TcpDialer(member.cluster)), endpoints, timeout=timeout)
+        super().__init__(
+            LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials)), endpoints, timeout=timeout
+        )
         self._refuse(_not_started)
         self._member = member
         self._member.on_failed = self._on_node_failed

@@ -44,6 +44,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
+from aegis_replication.transport.tls import Tls
 
 CALLS_MAX: Final = 100_000
 
@@ -70,11 +71,18 @@ class RaftNode:
         transport: PeerTransport | None = None,
         state_machine: MachineLike = None,
         cluster: str = "aegis",
+        tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
         self.config = config
         self._member = EmbeddedNode(
-            config, storage, cluster=cluster, state_machine=state_machine, transport=transport, insecure=insecure
+            config,
+            storage,
+            cluster=cluster,
+            state_machine=state_machine,
+            transport=transport,
+            tls=tls,
+            insecure=insecure,
         )
         self._connection: ClientConnection | None = None
         self._waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}

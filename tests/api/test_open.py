@@ -378,7 +378,7 @@ async def test_a_call_without_a_leader_says_what_the_node_says() -> None:
     [
         ({"peers": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}}, ConfigError, "listen is missing"),
         ({"peers": {"n2": "127.0.0.1:2"}, "listen": "127.0.0.1:3"}, ConfigError, "no address for n1"),
-        ({"listen": "0.0.0.0:7480"}, ConfigError, "not encrypted yet.*insecure=True"),
+        ({"listen": "0.0.0.0:7480"}, ConfigError, "TLS is not required.*insecure=True"),
         ({"http": "0.0.0.0:7490"}, ConfigError, "http = '0.0.0.0:7490'.*insecure=True"),
         ({"peers": {"n1": "10.0.0.1:1"}, "listen": "127.0.0.1:2"}, ConfigError, r"peers\['n1'\] = '10.0.0.1:1'"),
         (

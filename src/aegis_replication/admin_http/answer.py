@@ -5,6 +5,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from aegis_replication.transport.tls import Certified
+
 JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 
@@ -18,6 +20,8 @@ class Request(msgspec.Struct, frozen=True):
     host: str = ""
     accept: str = ""
     has_body: bool = False
+    is_encrypted: bool = False
+    certified: Certified | None = None  # by the caller's certificate
 
 
 class Answer(msgspec.Struct, frozen=True):

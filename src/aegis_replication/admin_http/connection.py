@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication.admin_http.answer import Answer, Request, error
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, remote_address
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
 _READ_BYTES: Final = 4096
 # A connection that is closed before all bytes of the caller were read loses its last answer.
@@ -150,6 +151,8 @@ class HttpConnection:
             headers.get(b"host", ""),
             headers.get(b"accept", ""),
             has_body,
+            is_encrypted(self._writer.transport),
+            certified_of(self._writer.transport),
         )
 
     def _explain(self, malformed: h11.RemoteProtocolError) -> Answer:

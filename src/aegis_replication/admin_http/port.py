@@ -14,12 +14,15 @@ from aegis_replication.transport.addresses import Address, is_loopback, parse_ad
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import close_copy
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import with_tls
 
 log = logging.getLogger("aegis.node")
 
 
 _NO_PAGES: Final[Mapping[str, Page]] = {}
 _LIMITS: Final = HttpLimits()
+_PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
 
 
 class HttpPort:
@@ -37,14 +40,16 @@ class HttpPort:
         listen: str,
         limits: HttpLimits = _LIMITS,
         setting: str = "http",
+        credentials: Credentials | None = None,
     ) -> None:
         """`setting` names the setting that holds `listen`, for errors."""
         self.node, self.pages, self.limits = node, pages, limits
         self._setting = setting
+        self.credentials = credentials
         self.address = listen  # where it really listens, once started
         self.connections: set[HttpConnection] = set()
         self.requests: Counter[tuple[str, int]] = Counter()  # by path ("other" if there is no such page) and status
-        self.refused: Counter[str] = Counter()  # closed connections by reason: garbage, late, stalled, surplus
+        self.refused: Counter[str] = Counter()  # by reason: refused, garbage, late, stalled, surplus
         self._failed: set[str] = set()  # the paths of pages whose failure was logged
         self.report: Reporter
         self._is_private = is_loopback(parse_address(listen, what=setting, any_port=True))
@@ -54,7 +59,8 @@ class HttpPort:
     async def start(self) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
         self.open()
-        self._port = await listen(self.accept, self.address, what=self._setting, backlog=128)
+        accept = with_tls(self.accept, self.credentials, self._on_stranger)
+        self._port = await listen(accept, self.address, what=self._setting, backlog=128)
         self.address = self._port.address
 
     def open(self) -> None:
@@ -99,6 +105,11 @@ class HttpPort:
         """Count a connection that is closed for `reason`."""
         self.refused[reason] += 1
 
+    def _on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
+        self.count_refusal("refused")
+        self.report.log_change("stranger", text)
+
     def on_ended(self, connection: HttpConnection) -> None:
         """Forget a connection."""
         self.connections.discard(connection)
@@ -112,6 +123,16 @@ class HttpPort:
         return answer
 
     def _answer(self, request: Request) -> Answer:
+        """Return as much of the answer as the caller may see. Probes without a certificate get the status alone."""
+        if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
+            if not request.is_encrypted:
+                return error(400, "this port requires TLS: use https://")
+            if request.path not in _PROBES:
+                return error(403, "this page requires a certificate: show one that `aegis cert client` has made")
+            return Answer(self._find_page(request).status, b"{}\n")
+        return self._find_page(request)
+
+    def _find_page(self, request: Request) -> Answer:
         """Return the page that is asked for, or why there is none."""
         if request.method not in ("GET", "HEAD"):
             return error(405, "everything here is read-only: use GET or HEAD", ("Allow", "GET, HEAD"))

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
-from aegis_replication.assembly import AdminPort, make_http_port, make_node, open_ports
+from aegis_replication.assembly import AdminPort, credentials_of, make_http_port, make_node, open_ports
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
@@ -84,6 +84,11 @@ def start(
     cluster: str | None = None,
     config: Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG")] = None,
     loop: Literal["auto", "uvloop", "asyncio"] | None = None,
+    tls: Literal["off", "prefer", "require"] | None = None,
+    tls_cert: str | None = None,
+    tls_key: str | None = None,
+    tls_ca: str | None = None,
+    tls_client_cert: Literal["require", "optional"] | None = None,
     insecure: Annotated[bool | None, Parameter(negative=())] = None,
     log_level: LogLevel | None = None,
     log_format: LogFormat | None = None,
@@ -129,8 +134,18 @@ def start(
         A configuration file (TOML).
     loop
         The event loop; auto takes uvloop where it is installed.
+    tls
+        With --tls-cert, require unless given; prefer takes plain connections too, while a cluster turns TLS on.
+    tls_cert
+        This node's certificate, such as certs/n1.crt from `aegis cert node n1`. Read again when it changes.
+    tls_key
+        The private key; else the .key file beside --tls-cert.
+    tls_ca
+        The trusted authorities; else ca.crt beside --tls-cert.
+    tls_client_cert
+        Whether clients must show a certificate; optional is for clusters whose users have tokens.
     insecure
-        Allow other than loopback addresses: traffic is not encrypted yet.
+        Allow other than loopback addresses although TLS isn't required.
     log_level
         How much to tell on stderr; info is one line per change of state.
     log_format
@@ -161,6 +176,11 @@ def start(
             "node.loop": loop,
             "node.log_level": log_level,
             "node.log_format": log_format,
+            "node.tls": tls,
+            "node.tls_cert": tls_cert,
+            "node.tls_key": tls_key,
+            "node.tls_ca": tls_ca,
+            "node.tls_client_cert": tls_client_cert,
             "node.insecure": insecure,
         },
     )
@@ -186,7 +206,9 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         tell(settings.node_id, "stopped before it was ready")
         return endings.OK
     node = making.result()
-    http = make_http_port(node, settings.node.http, setting="node.http") if settings.node.http else None
+    http, credentials = None, credentials_of(node)
+    if settings.node.http:
+        http = make_http_port(node, settings.node.http, setting="node.http", credentials=credentials)
     gc.collect()  # before there is a large state, which takes long to visit
     starting = asyncio.ensure_future(_start(node, http))
     if not await _is_done_before(stopped, starting):
@@ -198,6 +220,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     remember_address(settings)
     gc.freeze()  # what was imported and recovered stays: never visit it again
     ports = open_ports(node) + (f", http {http.address}" if http else "")
+    ports += f", tls {credentials.tls.mode}" if credentials else ""
     tell(
         node.id,
         f"of cluster {settings.cluster.name} is ready: {ports}, "
@@ -251,7 +274,7 @@ async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[
 async def _join(node: Node, settings: NodeConfig) -> None:
     """Become a member if `--join` is given. Raises only an error that waiting can't mend."""
     if settings.cluster.join:
-        await join_cluster(node, settings.cluster.join, as_voter=not settings.node.learner)
+        await join_cluster(node, settings.cluster.join, as_voter=not settings.node.learner, tls=settings.tls())
     await asyncio.Event().wait()
 
 

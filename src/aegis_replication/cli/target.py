@@ -10,6 +10,7 @@ from aegis_replication.client.client import Client, connect
 from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.demo.control import with_other_demo_nodes
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.transport.tls import Tls
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7480"
 
@@ -30,6 +31,20 @@ class Target:
     timeout: Annotated[float, Parameter(env_var="AEGIS_TIMEOUT")] = 5.0
     """Seconds until a request is given up."""
 
+    tls_cert: Annotated[str, Parameter(env_var="AEGIS_TLS_CERT", show_default=False)] = ""
+    """Connect with TLS and show this certificate, such as certs/alice.crt."""
+
+    tls_key: Annotated[str, Parameter(env_var="AEGIS_TLS_KEY", show_default=False)] = ""
+    """The private key; else the .key file beside --tls-cert."""
+
+    tls_ca: Annotated[str, Parameter(env_var="AEGIS_TLS_CA", show_default=False)] = ""
+    """Connect with TLS and trust these authorities; else ca.crt beside --tls-cert."""
+
+    def tls(self) -> Tls | None:
+        """Return the TLS settings; None for plain connections."""
+        files = (self.tls_cert, self.tls_key, self.tls_ca)
+        return Tls(*files) if any(files) else None
+
     def addresses(self) -> list[str]:
         """Return the endpoints one by one, each with its port.
 
@@ -42,7 +57,9 @@ class Target:
 
     def connect(self) -> Client:
         """Return a client of that cluster."""
-        return connect("aegis://" + ",".join(self.addresses()), cluster=self.cluster, timeout=self.timeout)
+        return connect(
+            "aegis://" + ",".join(self.addresses()), cluster=self.cluster, timeout=self.timeout, tls=self.tls()
+        )
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

@@ -67,6 +67,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.two_phase import parse_id
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
+from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
 Found: TypeAlias = list[KeyValue | None]
 
@@ -90,7 +91,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
         return group.get("role", "unreachable")
 
 
-def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS) -> "Client":
+def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS, tls: Tls | None = None) -> "Client":
     """Return a client of the cluster whose nodes listen at `addresses`, such as "aegis://n1:7480,n2:7480".
 
         async with aegis.connect("aegis://n1:7480,n2:7480") as db:
@@ -101,21 +102,25 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
 
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.
+    * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it connections are plain.
 
-    Raises InvalidArgument when `addresses` can't be read.
+    Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
     """
-    return Client(TcpDialer(cluster), parse_endpoints(addresses), timeout=timeout)
+    return Client(TcpDialer(cluster, load_credentials(tls)), parse_endpoints(addresses), timeout=timeout)
 
 
 class TcpDialer:
     """Connects a client to nodes over TCP. Nodes of another `cluster` refuse it; "": any cluster."""
 
-    def __init__(self, cluster: str = "") -> None:
+    def __init__(self, cluster: str = "", credentials: Credentials | None = None) -> None:
+        self._credentials = credentials
         self._hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to the node at `address`. Raises Unavailable, Refused or ProtocolError."""
-        return await connect_tcp(address, self._hello, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
+        return await connect_tcp(
+            address, self._hello, timeout=timeout, on_replies=on_replies, on_lost=on_lost, credentials=self._credentials
+        )
 
 
 class Client(MembersClient, BackupClient):

@@ -312,10 +312,17 @@ def _check_values(config: NodeConfig) -> None:
             f"{raft.election_timeout_max}: must exceed election_timeout_min ({raft.election_timeout_min} ms), so that "
             f"votes don't split; try {2 * raft.election_timeout_min}"
         )
+    node = config.node
+    if node.tls != "off" and not node.tls_cert and (node.tls != "auto" or node.tls_key or node.tls_ca):
+        raise ConfigError(
+            "node.tls_cert is missing beside the other TLS settings: give --tls-cert, such as "
+            f"certs/{config.node_id}.crt from `aegis cert node {config.node_id}`"
+        )
     open_to_others = exposed(config)
     if open_to_others and not config.node.insecure:
         key, address = open_to_others[0]
         raise ConfigError(
-            f"{_place(config.origin(key))}{key} = {address!r}: other machines can connect there, and traffic is not "
-            "encrypted yet; use 127.0.0.1, or say --insecure (node.insecure = true) in a network you trust"
+            f"{_place(config.origin(key))}{key} = {address!r}: other machines can connect there, and TLS is not "
+            "required; require it (--tls-cert, see `aegis cert`), use 127.0.0.1, or say --insecure "
+            "(node.insecure = true) in a network you trust"
         )

@@ -17,6 +17,7 @@ from aegis_replication.config.sharding import (
 from aegis_replication.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
+from aegis_replication.transport.tls import Tls
 from aegis_replication.wire import Limits
 
 CLIENT_PORT: Final = 7480
@@ -88,7 +89,18 @@ class NodeSection(_Section, frozen=True):
         "info"
     )
     log_format: Annotated[Literal["text", "json"], _about("log lines for people, or one JSON object a line")] = "text"
-    insecure: Annotated[bool, _about("allow other than loopback addresses without encryption")] = False
+    tls: Annotated[
+        Literal["auto", "off", "prefer", "require"],
+        _about("prefer takes plain connections too; auto: require if there is a tls_cert"),
+    ] = "auto"
+    tls_cert: Annotated[str, _about("this node's certificate", examples=["'certs/n1.crt'"])] = ""
+    tls_key: Annotated[str, _about("its private key; empty: the .key file beside tls_cert")] = ""
+    tls_ca: Annotated[str, _about("the trusted authorities; empty: ca.crt beside tls_cert")] = ""
+    tls_client_cert: Annotated[
+        Literal["require", "optional"], _about("whether clients must show a certificate; optional is for tokens")
+    ] = "require"
+    tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the oldest version of TLS that is spoken")] = "1.3"
+    insecure: Annotated[bool, _about("allow other than loopback addresses although TLS isn't required")] = False
 
 
 class ReplicationSection(_Section, frozen=True):
@@ -258,6 +270,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         given = {_SHARDING_FIELDS[row.key]: row.value for row in rows} if is_asked else {}
         return ShardSettings(given, site_of(self.node.host, self.node.zone))
 
+    def tls(self) -> Tls | None:
+        """Return this node's TLS settings; None if TLS is off."""
+        node = self.node
+        if node.tls == "off" or not node.tls_cert:
+            return None
+        mode: Final = "prefer" if node.tls == "prefer" else "require"
+        return Tls(node.tls_cert, node.tls_key, node.tls_ca, mode, node.tls_client_cert, node.tls_version_min)
+
     def wire_limits(self) -> Limits:
         """The packets' limits that follow from the largest value."""
         value = self.limits.value_bytes
@@ -285,6 +305,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         lines = []
         if not self.shard_settings().given and "replication.replication_factor" in self.origins:
             lines.append("no effect: replication.replication_factor counts only beside [sharding], for a new cluster")
+        if (tls := self.tls()) and tls.mode == "prefer":
+            lines.append("node.tls = prefer: plain connections are taken too; say require once nobody needs them")
+        elif tls and tls.client_cert == "optional":
+            lines.append("node.tls_client_cert = optional: until a user is defined, anybody can read and write all")
         open_to_others = [(key, address) for key, address in exposed(self) if key != "node.http"]
         if ("node.http", self.node.http) in exposed(self):
             lines.append(
@@ -305,7 +329,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def exposed(config: NodeConfig) -> list[tuple[str, str]]:
-    """Which settings reach beyond this machine."""
+    """Return the settings, with their addresses, that allow plain connections beyond this machine."""
+    if (tls := config.tls()) and tls.mode == "require":
+        return []
     listed = [
         ("node.listen", config.node.listen),
         ("node.peer_listen", config.peer_listen),

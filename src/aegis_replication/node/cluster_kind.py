@@ -9,6 +9,7 @@ from aegis_replication import wire
 from aegis_replication.errors import AegisError
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.client_connection import connect_tcp
+from aegis_replication.transport.tls import Credentials
 
 log = logging.getLogger("aegis.node")
 
@@ -16,7 +17,9 @@ _ATTEMPT_SECONDS: Final = 3.0
 _PAUSE_SECONDS: Final = 0.5
 
 
-async def ask_if_sharded(node: NodeId, cluster: str, addresses: Sequence[str]) -> bool:
+async def ask_if_sharded(
+    node: NodeId, cluster: str, addresses: Sequence[str], credentials: Credentials | None = None
+) -> bool:
     """Return whether the cluster that serves clients at `addresses` is sharded. Asks until one of its nodes answers."""
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
     logged: list[str] = []
@@ -25,7 +28,12 @@ async def ask_if_sharded(node: NodeId, cluster: str, addresses: Sequence[str]) -
         for address in addresses:
             try:
                 connection = await connect_tcp(
-                    address, hello, timeout=_ATTEMPT_SECONDS, on_replies=lambda _: None, on_lost=lambda _: None
+                    address,
+                    hello,
+                    timeout=_ATTEMPT_SECONDS,
+                    on_replies=lambda _: None,
+                    on_lost=lambda _: None,
+                    credentials=credentials,
                 )
             except AegisError as error:
                 errors.append(str(error))

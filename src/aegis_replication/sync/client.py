@@ -20,6 +20,7 @@ from aegis_replication.state_machine.commands import BatchResult, Condition, Key
 from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.sync.machines import MachineProxy
 from aegis_replication.sync.operations import BackupClient, MembersClient
+from aegis_replication.transport.tls import Tls
 
 
 class WriteBatch:
@@ -622,7 +623,7 @@ class Client(MembersClient, BackupClient):
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
-def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS) -> Client:
+def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS, tls: Tls | None = None) -> Client:
     """Return a client of the cluster whose nodes listen at `addresses`, such as "aegis://n1:7480,n2:7480".
 
         with sync.connect("aegis://n1:7480,n2:7480") as db:
@@ -633,7 +634,8 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
 
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.
+    * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it connections are plain.
 
-    Raises InvalidArgument when `addresses` can't be read.
+    Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
     """
-    return Client.around(client.connect(addresses, cluster=cluster, timeout=timeout), background())
+    return Client.around(client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls), background())

@@ -9,12 +9,14 @@ import msgspec
 
 from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.transport.base import ClientHandler
-from aegis_replication.transport.handshake import Refusal, client_mismatch, encode_refusal, take_hello
+from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
 from aegis_replication.transport.packets import MALFORMED
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.tls import Certified, Credentials
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import (
     LENGTH,
     LIMIT_EXCEEDED,
@@ -69,6 +71,7 @@ class AcceptingPort(Protocol):
     counts: Counter[str]
     report: Reporter
     large: LargeRequests
+    credentials: Credentials | None
 
     @property
     def is_open(self) -> bool:
@@ -76,6 +79,9 @@ class AcceptingPort(Protocol):
 
     def on_connected(self, connection: "AcceptedClient") -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
+
+    def on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
 
     def on_accepted(self, connection: "AcceptedClient") -> int:
         """Return the number of a connection whose handshake is over."""
@@ -104,6 +110,7 @@ class AcceptedClient(WatchedProtocol):
         "_queued_bytes",
         "_rest",
         "_stalled_seconds",
+        "certified",
         "remote",
         "surplus",
     )
@@ -112,6 +119,7 @@ class AcceptedClient(WatchedProtocol):
         super().__init__()
         self.remote = "?"  # the IP address it comes from
         self.surplus = ""  # why the connection is one too many; the client is told so, and it is closed
+        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is over
         self._port = port
         self._number = 0  # 0 until the handshake is over
         self._is_closing = False  # nothing that comes is handled any more
@@ -278,6 +286,14 @@ class AcceptedClient(WatchedProtocol):
             self._on_malformed(error)
             return False
         if hello is None:
+            return False
+        self.certified = certified_of(self.transport)
+        if port.credentials and (
+            reason := port.credentials.client_refusal(self.certified, is_encrypted=is_encrypted(self.transport))
+        ):
+            port.on_stranger(f"refused {self.remote}: {reason}")
+            self.transport.write(encode_refusal(anonymous(port.own), Refusal(REFUSED_FOR_GOOD, reason)))
+            self.close()
             return False
         reason = self.surplus or client_mismatch(port.own, hello, port.peer_address)
         if reason:

@@ -8,10 +8,12 @@ from aegis_replication.errors import ProtocolError
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
-from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, encode_refusal
+from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.tls import Certified, Credentials
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import (
     ALIVE,
     APPEND,
@@ -21,6 +23,7 @@ from aegis_replication.wire import (
     NODE_MESSAGE,
     PIECE,
     PIECE_BYTES,
+    REFUSED_FOR_GOOD,
     Hello,
     encode_hello,
 )
@@ -37,6 +40,7 @@ class AcceptingPort(Protocol):
     own: Hello
     handler: PeerHandler
     counts: Counter[str]
+    credentials: Credentials | None
 
     @property
     def is_open(self) -> bool:
@@ -50,6 +54,9 @@ class AcceptingPort(Protocol):
 
     def on_refused(self, connection: "AcceptedPeer", hello: Hello, reason: str) -> None:
         """Count a caller that gets no connection."""
+
+    def on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
 
     def on_accepted(self, connection: "AcceptedPeer", hello: Hello) -> None:
         """Take this connection for the peer's only one."""
@@ -70,13 +77,14 @@ class AcceptingPort(Protocol):
 class AcceptedPeer(WatchedProtocol):
     """One connection, from a stranger's first byte on."""
 
-    __slots__ = ("_is_closing", "_packets", "_pieces", "_port", "hello", "peer", "remote")
+    __slots__ = ("_is_closing", "_packets", "_pieces", "_port", "certified", "hello", "peer", "remote")
 
     def __init__(self, port: AcceptingPort) -> None:
         super().__init__()
         self.peer: NodeId = ""  # who it is, once the handshake has shown it
         self.hello: Hello  # the peer's handshake
         self.remote = "?"  # the IP address it comes from, for log lines
+        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is over
         self._port = port
         self._packets = PacketBuffer()
         self._pieces = bytearray()  # of the one packet that comes in pieces
@@ -171,6 +179,14 @@ class AcceptedPeer(WatchedProtocol):
         if hello is None:
             return False
         port = self._port
+        self.certified, encrypted = certified_of(self.transport), is_encrypted(self.transport)
+        if port.credentials and (
+            reason := port.credentials.peer_refusal(hello.node, self.certified, is_encrypted=encrypted)
+        ):
+            port.on_stranger(f"refused {self.remote}: {reason}")
+            self.transport.write(encode_refusal(anonymous(port.own), Refusal(REFUSED_FOR_GOOD, reason)))
+            self.close()
+            return False
         if refusal := port.find_refusal(hello):
             port.on_refused(self, hello, refusal.reason)
             self.transport.write(encode_refusal(port.own, refusal))

@@ -1,16 +1,16 @@
 """A client's connection to one node: after the handshake requests go out and replies come in."""
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from typing import Final, Protocol
 
 from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.dialing import dial, no_answer
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
+from aegis_replication.transport.tls import Credentials, node_mismatch
+from aegis_replication.transport.tls_layer import certified_of, open_connection
 from aegis_replication.wire import (
     LENGTH,
     PING,
@@ -59,24 +59,22 @@ async def connect_tcp(
     on_replies: OnReplies,
     on_lost: OnLost,
     ping_seconds: float = PING_SECONDS,
-    context: ssl.SSLContext | None = None,
+    credentials: Credentials | None = None,
 ) -> ClientConnection:
     """Connect to the node whose port for clients is at `address` ("host:port"), and shake hands.
 
     Raises Unavailable when nobody answers in time or the node has too many connections, Refused when the node refuses
-    this client, and ProtocolError when something else than a node answers.
+    this client or shows a bad certificate, and ProtocolError when something else than a node answers.
     """
-    name = parse_address(address, what="address").host
 
     async def connect(host: str, port: int) -> TcpClientConnection:
         """Connect to one IP address of the node, and shake hands."""
-        _, protocol = await asyncio.get_running_loop().create_connection(
-            lambda: TcpClientConnection(address, hello, on_replies, on_lost),
-            host,
-            port,
-            ssl=context,
-            server_hostname=name if context is not None else None,
-        )
+        try:
+            protocol = await open_connection(
+                lambda: TcpClientConnection(address, hello, on_replies, on_lost), host, port, credentials
+            )
+        except Refused as error:
+            raise Refused(f"{address}: {error}") from None
         try:
             await protocol.wait_until_up()
         except BaseException:
@@ -214,6 +212,9 @@ class TcpClientConnection(WatchedProtocol):
             kind = Unavailable if hello.refusal_code == REFUSED_WHEN_FULL else Refused
             self._lose(hello.refusal, kind(f"{self._address}: {hello.refusal}"))
             return False
+        if (certified := certified_of(self.transport)) and (reason := node_mismatch(certified, hello.node or "?")):
+            self._lose(reason, Refused(f"{self._address}: TLS: {reason}"))
+            return False
         choose_version(self._own, hello)
         limits = hello.limits
         self._reply_bytes_max = max(limits.request_bytes, limits.value_bytes, limits.packet_bytes) + _REPLY_EXTRA_BYTES
@@ -225,7 +226,8 @@ class TcpClientConnection(WatchedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Tell whoever waits for the handshake, or for replies, that the node has closed the connection."""
-        self._lose(f"{self._address} closed the connection" + (f": {error}" if error else ""))
+        refusal = Refused(f"{self._address}: {error}") if isinstance(error, Refused) else None
+        self._lose(f"{self._address} closed the connection" + (f": {error}" if error else ""), refusal)
 
     def _lose(self, reason: str, error: Exception | None = None) -> None:
         """End the connection, and tell whoever waits for the handshake or for replies."""

@@ -5,7 +5,7 @@ import time
 from collections import deque
 from typing import Final, Protocol
 
-from aegis_replication.errors import ProtocolError
+from aegis_replication.errors import ProtocolError, Refused
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_SILENCE_MAX, WatchedProtocol
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
@@ -45,7 +45,7 @@ class Link(Protocol):
 class DialedPeer(WatchedProtocol):
     """One connection of a link, from its first byte to its last."""
 
-    __slots__ = ("_asked", "_link", "_packets", "_reason", "ended", "host", "is_decided", "was_up")
+    __slots__ = ("_asked", "_link", "_packets", "_reason", "ended", "host", "is_decided", "refusal", "was_up")
 
     def __init__(self, link: Link) -> None:
         super().__init__()
@@ -53,6 +53,7 @@ class DialedPeer(WatchedProtocol):
         self.ended = asyncio.Event()
         self.was_up = False  # whether the handshake succeeded
         self.host = ""  # the IP address that was dialed
+        self.refusal = ""  # why the peer refuses this node's certificate; "" if it doesn't
         self._link = link
         self._packets = PacketBuffer()
         # When those signs of life were sent that have no answer yet.
@@ -126,6 +127,8 @@ class DialedPeer(WatchedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Tell the link that the connection has ended, and whoever waits for that."""
+        if isinstance(error, Refused):
+            self.refusal = str(error)
         self._link.on_lost(self, self._reason or (str(error) if error else "closed by the peer"))
         self.is_decided.set()
         self.ended.set()

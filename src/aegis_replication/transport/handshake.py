@@ -37,6 +37,8 @@ def take_hello(buffer: bytearray) -> Hello | None:
     (size,) = LENGTH.unpack_from(buffer)
     seen = bytes(buffer[LENGTH.size : LENGTH.size + len(_FIRST_BYTES)])
     if not len(_FIRST_BYTES) < size <= HELLO_BYTES_MAX or not _FIRST_BYTES.startswith(seen):
+        if buffer.startswith(b"\x16\x03"):
+            raise ProtocolError("the other side speaks TLS, and this one has no certificate: see --tls-cert")
         begins = quoted(bytes(buffer[:16]))
         raise ProtocolError(f"the first packet is not an aegis handshake (it begins with {begins}): is the port right?")
     after = LENGTH.size + size
@@ -70,6 +72,11 @@ def encode_refusal(own: Hello, refusal: Refusal) -> bytes:
     code, reason = refusal
     told = reason[:REFUSAL_CHARACTERS_MAX]
     return encode_hello(msgspec.structs.replace(own, refusal=told, refusal_code=code, commands=b""))
+
+
+def anonymous(own: Hello) -> Hello:
+    """Return the handshake for the refusal of a stranger, which says nothing of this node and its cluster."""
+    return Hello(own.role, own.lowest, own.highest)
 
 
 def peer_mismatch(own: Hello, theirs: Hello) -> str:

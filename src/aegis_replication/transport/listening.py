@@ -4,7 +4,6 @@ import asyncio
 import errno
 import os
 import socket
-import ssl
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -43,15 +42,13 @@ class Port:
         """Whether its event loop has ended, so that nobody takes connections any more."""
         return self._loop is not None and self._loop.is_closed()
 
-    async def serve(
-        self, factory: Callable[[], asyncio.Protocol], *, backlog: int, context: ssl.SSLContext | None = None
-    ) -> None:
+    async def serve(self, factory: Callable[[], asyncio.Protocol], *, backlog: int) -> None:
         """Take connections from now on. Raises ConfigError when another program listens on the same port by now."""
         self._loop = loop = asyncio.get_running_loop()
         _serving.add(self)
         try:
             for each in self._sockets:
-                self._servers.append(await loop.create_server(factory, sock=each, backlog=backlog, ssl=context))
+                self._servers.append(await loop.create_server(factory, sock=each, backlog=backlog))
         except OSError as error:
             self.close()
             raise _cannot_listen(self._setting, error) from None
@@ -95,20 +92,13 @@ async def take_port(text: str, *, what: str) -> Port:
     raise AssertionError("the last attempt returns or raises")
 
 
-async def listen(
-    factory: Callable[[], asyncio.Protocol],
-    where: str | Port,
-    *,
-    what: str,
-    backlog: int,
-    context: ssl.SSLContext | None = None,
-) -> Port:
+async def listen(factory: Callable[[], asyncio.Protocol], where: str | Port, *, what: str, backlog: int) -> Port:
     """Take the port at `where` ("host:port"), unless it is taken already, and accept connections on it.
 
     Raises ConfigError when this process can't listen there.
     """
     port = await take_port(where, what=what) if isinstance(where, str) else where
-    await port.serve(factory, backlog=backlog, context=context)
+    await port.serve(factory, backlog=backlog)
     return port
 
 

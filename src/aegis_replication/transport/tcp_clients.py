@@ -1,8 +1,8 @@
 """The port for clients over TCP: it counts connections and keeps their number within limits."""
 
 import asyncio
-import ssl
 from collections import Counter
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -14,6 +14,8 @@ from aegis_replication.transport.large_requests import LargeRequests
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import descriptors_max, wait_for_event
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import with_tls
 from aegis_replication.wire import Hello
 
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
@@ -57,7 +59,7 @@ class TcpClientPort:
         listen: str | Port,
         peer_address: str = "",
         limits: PortLimits = _PORT_LIMITS,
-        context: ssl.SSLContext | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
         self.own = fit_hello(msgspec.structs.replace(own, role="client", commands=b""))
         self.limits = limits
@@ -73,7 +75,7 @@ class TcpClientPort:
         self._per_address: Counter[str] = Counter()
         self._all_closed = asyncio.Event()
         self._all_closed.set()
-        self._context = context
+        self.credentials = credentials
         self._listen = listen
         self._port: Port | None = None  # while it takes connections
         self._timer: asyncio.TimerHandle | None = None
@@ -84,9 +86,8 @@ class TcpClientPort:
         loop = asyncio.get_running_loop()
         self.handler = handler
         self.report = Reporter(f"node={self.own.node} port=clients", loop.time)
-        self._port = await listen(
-            lambda: AcceptedClient(self), self._listen, what="client address", backlog=1024, context=self._context
-        )
+        accept = with_tls(partial(AcceptedClient, self), self.credentials, self.on_stranger)
+        self._port = await listen(accept, self._listen, what="client address", backlog=1024)
         self.address = self._port.address
         self._timer = loop.call_later(1.0, self._each_second, loop)
 
@@ -163,6 +164,11 @@ class TcpClientPort:
                 "its limit for one: share connections"
             )
         return ""
+
+    def on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
+        self.counts["refused"] += 1
+        self.report.log_change("stranger", text)
 
     def on_accepted(self, connection: AcceptedClient) -> int:
         """Return the number of a connection whose handshake is over."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import ssl
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -11,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.errors import ProtocolError
+from aegis_replication.errors import ProtocolError, Refused
 from aegis_replication.histogram import Histogram
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import is_loopback, parse_address
@@ -21,6 +20,8 @@ from aegis_replication.transport.dialing import dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import socket_error, wait_for_event
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import open_connection
 from aegis_replication.transport.whereabouts import Whereabouts
 from aegis_replication.wire import LENGTH, PIECE, PIECE_BYTES, Hello, choose_version
 
@@ -80,7 +81,7 @@ class PeerLink:
         "_bulk",
         "_bulk_bytes",
         "_connection",
-        "_context",
+        "_credentials",
         "_cut",
         "_handler",
         "_is_paused",
@@ -110,7 +111,7 @@ class PeerLink:
         report: Reporter,
         random: Random,
         queue_bytes_max: int,
-        context: ssl.SSLContext | None = None,
+        credentials: Credentials | None = None,
         given: str = "",
     ) -> None:
         """`address` is where the cluster says that `peer` is, `given` where the settings of this start say so."""
@@ -122,7 +123,7 @@ class PeerLink:
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
         self._backoff = Backoff(random)
-        self._context = context
+        self._credentials = credentials
         self._handler = handler
         self._connection: DialedPeer | None = None  # perhaps still shaking hands
         self._transport: asyncio.Transport | None = None  # the connection's, only while the link is up
@@ -289,17 +290,10 @@ class PeerLink:
     async def _connect(self, address: str) -> float:
         """Connect to `address`, as `_connect_once` does."""
         loop = asyncio.get_running_loop()
-        name = parse_address(address, what=f"address of peer {self.peer}").host
 
         async def connect(host: str, port: int) -> DialedPeer:
             """Connect to one IP address of the peer."""
-            _, connection = await loop.create_connection(
-                partial(DialedPeer, self),
-                host,
-                port,
-                ssl=self._context,
-                server_hostname=name if self._context is not None else None,
-            )
+            connection = await open_connection(partial(DialedPeer, self), host, port, self._credentials, self.peer)
             connection.host = host
             return connection
 
@@ -312,6 +306,9 @@ class PeerLink:
         except OSError as error:
             self._log(f"can't be reached at {address}: {socket_error(error)}", logging.INFO)
             return 0.0
+        except Refused as error:
+            self._log(f"no connection to {address}: {error}")
+            return 0.0
         connection.shake_hands()
         await wait_for_event(connection.is_decided, HANDSHAKE_SECONDS)
         if not connection.is_decided.is_set():
@@ -321,6 +318,8 @@ class PeerLink:
         if connection.was_up:
             self._wrong_hosts.clear()
             return loop.time() - up_since
+        if connection.refusal:
+            self._log(f"no connection to {address}: {connection.refusal}")
         others = [host for host in self._wrong_hosts if host != connection.host]
         self._wrong_hosts = [*others, connection.host][-_WRONG_HOSTS_MAX:]
         return 0.0

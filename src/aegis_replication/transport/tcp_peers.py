@@ -2,9 +2,9 @@
 
 import asyncio
 import logging
-import ssl
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -23,6 +23,8 @@ from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import with_tls
 from aegis_replication.wire import REFUSED_AS_SECOND, REFUSED_FOR_GOOD, SECOND_PROCESS, Hello, with_introduction
 
 UNIDENTIFIED_MAX: Final = 64  # connections that haven't shaken hands yet
@@ -62,7 +64,7 @@ class TcpPeerTransport:
         listen: str | Port,
         random: Random,
         queue_bytes: int = 0,
-        context: ssl.SSLContext | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
         """`queue_bytes` may wait for one peer before bulk packets are dropped; by default, two of the largest."""
         self.own = fit_hello(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)))
@@ -76,7 +78,7 @@ class TcpPeerTransport:
         self._all_closed = asyncio.Event()
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
-        self._context = context
+        self.credentials = credentials
         self._links: dict[NodeId, PeerLink] = {}
         self._listen = listen
         self._port: Port | None = None  # while it takes connections
@@ -93,9 +95,8 @@ class TcpPeerTransport:
         loop = asyncio.get_running_loop()
         self.handler = handler
         self.report = Reporter(f"node={self.own.node} port=peers", loop.time)
-        self._port = await listen(
-            lambda: AcceptedPeer(self), self._listen, what="peer address", backlog=128, context=self._context
-        )
+        accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, for_peers=True)
+        self._port = await listen(accept, self._listen, what="peer address", backlog=128)
         self.address = self._port.address
         self._follow_peers()
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
@@ -155,7 +156,7 @@ class TcpPeerTransport:
             report=self.report,
             random=self._random,
             queue_bytes_max=self._queue_bytes,
-            context=self._context,
+            credentials=self.credentials,
             given=self._given.get(peer, ""),
         )
 
@@ -232,13 +233,14 @@ class TcpPeerTransport:
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
 
     def on_connected(self, connection: AcceptedPeer) -> None:
-        """Wait for the caller's handshake. When too many callers send none, the oldest connection is closed.
+        """Wait for the caller's handshake. When too many callers send none, one connection is closed.
 
-        A peer's handshake takes one round trip.
+        That is the oldest from the address with the most, so a flood from elsewhere doesn't keep a peer out.
         """
         self.unidentified[connection] = None
         if len(self.unidentified) > UNIDENTIFIED_MAX:
-            oldest = next(iter(self.unidentified))
+            per_address = Counter(each.remote for each in self.unidentified)
+            oldest = max(self.unidentified, key=lambda each: per_address[each.remote])
             self.on_late(oldest, f"more than {UNIDENTIFIED_MAX} connections without a handshake")
 
     def find_refusal(self, hello: Hello) -> Refusal | None:
@@ -257,6 +259,11 @@ class TcpPeerTransport:
         self.counts["refused"] += 1
         subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
         self.report.log_change(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
+
+    def on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
+        self.counts["refused"] += 1
+        self.report.log_change("stranger", text)
 
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
         """Take this connection for the peer's only one, and see that the link to the peer comes up."""

@@ -1,0 +1,390 @@
+"""TLS between a socket's transport and a protocol, for connections that are dialed and those that are accepted.
+
+OpenSSL does the TLS. The event loops' own layers aren't used: they take 256 KiB for each connection before its first
+byte, hide a connection from its port's limits until the handshake is over, and can't share a port with plain callers.
+"""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final, TypeVar, cast
+
+from aegis_replication.errors import Refused
+from aegis_replication.ids import NodeId
+from aegis_replication.transport.sockets import as_transport, remote_address
+from aegis_replication.transport.tls import Certified, Credentials, node_mismatch, read_certified, ssl_reason
+
+HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is over
+HANDSHAKES_MAX: Final = 1024  # unfinished on one port; the oldest gives way
+STEPS_PER_TURN: Final = 4  # of one port's handshakes; each computes for about half a millisecond
+
+_RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
+_SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
+# The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
+_TLS_STARTS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
+
+P = TypeVar("P", bound=asyncio.Protocol)
+
+
+def certified_of(transport: asyncio.BaseTransport) -> Certified | None:
+    """Return what the other side of a connection has proved; None if it showed no certificate with name and role."""
+    return cast(Certified | None, transport.get_extra_info("certified"))
+
+
+def is_encrypted(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a connection has completed a TLS handshake."""
+    return bool(transport.get_extra_info("is_encrypted"))
+
+
+async def open_connection(
+    factory: Callable[[], P], host: str, port: int, credentials: Credentials | None, node: NodeId = ""
+) -> P:
+    """Connect to `node`, or to any node if it is empty, and return the protocol that `factory` has made.
+
+    With `credentials` the protocol is made once the node has proved itself. If they only prefer TLS and the other side
+    speaks none, a plain connection is made; never after a refused certificate. Raises OSError, or Refused.
+    """
+    loop = asyncio.get_running_loop()
+    if credentials is not None:
+        context = credentials.current().dialing
+        transport, layer = await loop.create_connection(lambda: _Dialed(factory, context, node), host, port)
+        try:
+            await layer.is_decided.wait()
+        except BaseException:
+            transport.abort()
+            raise
+        if layer.is_encrypted:
+            return cast(P, layer.protocol)
+        if layer.failure or layer.was_answered:
+            raise layer.failure or ConnectionError("closed during the TLS handshake")
+        if credentials.is_required:
+            raise ConnectionError("no answer to TLS, as from a node without --tls-cert")
+    return (await loop.create_connection(factory, host, port))[1]
+
+
+def with_tls(
+    factory: Callable[[], asyncio.Protocol],
+    credentials: Credentials | None,
+    on_refused: Callable[[str], None],
+    *,
+    for_peers: bool = False,
+) -> Callable[[], asyncio.Protocol]:
+    """Return the protocol factory for a port. With `credentials` callers may speak TLS or not: the protocols judge.
+
+    A protocol gets its connection before the first byte, so the port's limits and deadlines cover the TLS handshake.
+    `on_refused` is called with a line for the log when a handshake fails.
+    """
+    return factory if credentials is None else _Acceptor(factory, credentials, on_refused, for_peers=for_peers)
+
+
+class _Acceptor:
+    """The protocol factory of a port with TLS, and its unfinished handshakes."""
+
+    def __init__(
+        self,
+        factory: Callable[[], asyncio.Protocol],
+        credentials: Credentials,
+        on_refused: Callable[[str], None],
+        *,
+        for_peers: bool,
+    ) -> None:
+        self.on_refused = on_refused
+        self._factory, self._credentials, self._for_peers = factory, credentials, for_peers
+        self._unfinished: dict[_Accepted, None] = {}  # the oldest first
+        self._waiting: dict[_Accepted, None] = {}  # those of them with bytes for a next step
+        self._is_scheduled = False
+
+    def __call__(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection."""
+        return _Accepted(self._factory(), self)
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new handshake."""
+        loaded = self._credentials.current()
+        return loaded.for_peers if self._for_peers else loaded.for_clients
+
+    def enqueue(self, layer: "_Accepted") -> None:
+        """Take the next step of a handshake soon. Hundreds in one turn of the event loop would cost an election."""
+        self._unfinished[layer] = self._waiting[layer] = None
+        if len(self._unfinished) > HANDSHAKES_MAX:
+            next(iter(self._unfinished)).drop(f"more than {HANDSHAKES_MAX} unfinished TLS handshakes")
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._take_steps)
+
+    def forget(self, layer: "_Accepted") -> None:
+        """Forget a connection that has ended, or completed its handshake."""
+        self._unfinished.pop(layer, None)
+        self._waiting.pop(layer, None)
+
+    def _take_steps(self) -> None:
+        """Advance the handshakes that have waited longest, and come back in the next turn."""
+        self._is_scheduled = bool(self._waiting)
+        if self._is_scheduled:
+            asyncio.get_running_loop().call_soon(self._take_steps)
+        for layer in list(islice(self._waiting, STEPS_PER_TURN)):
+            self._waiting.pop(layer, None)
+            layer.take_step()
+
+
+class _Layer(asyncio.Protocol, asyncio.Transport):
+    """The protocol of a socket's transport, and the transport of `protocol`. Flow control passes straight through."""
+
+    protocol: asyncio.Protocol
+    _socket: asyncio.Transport
+    _tls: ssl.SSLObject
+
+    def __init__(self) -> None:
+        self.is_encrypted = False  # the handshake has succeeded
+        self.certified: Certified | None = None
+        self.failure: Exception | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+    def _shake_hands(self) -> bool:
+        """Advance the handshake, and return whether it is complete. Raises SSLError when it fails."""
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        finally:
+            self._flush()
+        with contextlib.suppress(ValueError):  # a certificate with undecodable text names nobody
+            certificate: dict[str, Any] = self._tls.getpeercert() or {}
+            self.certified = read_certified(certificate.get("subject", ()))
+        return True
+
+    def _flush(self) -> None:
+        """Send the bytes that OpenSSL has made."""
+        if (data := self._outgoing.read()) and not self._socket.is_closing():
+            self._socket.write(data)
+
+    def _decrypt(self, data: bytes) -> None:
+        """Hand the content of all complete records to the protocol in one call."""
+        incoming, read, parts = self._incoming, self._tls.read, []
+        try:
+            for start in range(0, len(data) or 1, _SLICE_BYTES):
+                incoming.write(data[start : start + _SLICE_BYTES])
+                try:
+                    while incoming.pending:
+                        if not (part := read(_RECORD_BYTES)):
+                            raise ssl.SSLZeroReturnError
+                        parts.append(part)
+                except ssl.SSLWantReadError:
+                    pass
+        except ssl.SSLZeroReturnError:  # the other side has closed
+            if parts:
+                self.protocol.data_received(b"".join(parts))
+            self.close()
+        except ssl.SSLError as error:
+            self.failure = _failure(error)
+            self._socket.abort()
+        else:
+            if parts:
+                self.protocol.data_received(b"".join(parts))
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Encrypt `data` and send it at once. It is dropped if the connection is closing."""
+        if self._socket.is_closing():
+            return
+        parts = []
+        try:
+            for start in range(0, len(data), _SLICE_BYTES):
+                self._tls.write(data[start : start + _SLICE_BYTES])
+                parts.append(self._outgoing.read())
+        except ssl.SSLError as error:
+            self.failure = _failure(error)
+            self._socket.abort()
+        else:
+            self._socket.write(b"".join(parts))
+
+    def close(self) -> None:
+        """Send what waits and TLS's closing alert, then close. The other side's alert isn't awaited."""
+        if self.is_encrypted and not self._socket.is_closing():
+            with contextlib.suppress(ssl.SSLError):
+                self._tls.unwrap()
+            self._flush()
+        self._socket.close()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        return self._socket.is_closing()
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name in ("certified", "is_encrypted"):
+            return getattr(self, name)
+        return self._socket.get_extra_info(name, default)
+
+    def get_write_buffer_size(self) -> int:
+        return self._socket.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
+    def pause_reading(self) -> None:
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._socket.resume_reading()
+
+    def pause_writing(self) -> None:
+        self.protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self.protocol.resume_writing()
+
+    def eof_received(self) -> bool | None:
+        return self.protocol.eof_received()
+
+
+class _Dialed(_Layer):
+    """A connection to a node. Its protocol is made, and can send, only when the node's certificate is good."""
+
+    def __init__(self, factory: Callable[[], asyncio.Protocol], context: ssl.SSLContext, node: NodeId) -> None:
+        super().__init__()
+        self.protocol = asyncio.Protocol()
+        self.is_decided = asyncio.Event()  # the handshake is over, or the connection is
+        self.was_answered = False
+        self._factory, self._node = factory, node
+        self._tls = context.wrap_bio(self._incoming, self._outgoing)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin the handshake."""
+        self._socket = as_transport(transport)
+        self._shake_hands()
+
+    def data_received(self, data: bytes) -> None:
+        """Take the node's part of the handshake, and then its records."""
+        if self.is_encrypted:
+            self._decrypt(data)
+            return
+        self.was_answered = True
+        self._incoming.write(data)
+        try:
+            if not self._shake_hands():
+                return
+            if reason := node_mismatch(self.certified, self._node):
+                self.failure = Refused(f"TLS: {reason}")
+        except ssl.SSLError as error:
+            self.failure = _failure(error)
+        self.is_decided.set()
+        if self.failure:
+            self._socket.close()
+            return
+        self.is_encrypted = True
+        self.protocol = self._factory()
+        self.protocol.connection_made(self)
+        self._decrypt(b"")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Tell the protocol why the connection has ended. In TLS 1.3 a refusal comes after the caller's handshake."""
+        self.is_decided.set()
+        self.protocol.connection_lost(self.failure or error)
+
+
+class _Accepted(_Layer):
+    """A caller's connection. Its first three bytes decide whether it is TLS or plain."""
+
+    def __init__(self, protocol: asyncio.Protocol, acceptor: _Acceptor) -> None:
+        super().__init__()
+        self.protocol = protocol
+        self._acceptor = acceptor
+        self._is_plain = False
+        self._start = b""  # the caller's first three bytes
+        self._handshake_bytes = 0
+        self._early = b""  # written by the protocol before it could be sent: a refusal at most
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Hand the connection to the protocol, which counts it and keeps its deadlines."""
+        self._socket = as_transport(transport)
+        self.protocol.connection_made(self)
+
+    def data_received(self, data: bytes) -> None:
+        """Take the caller's first bytes, its part of the handshake, and then its records or plain bytes."""
+        if self.is_encrypted:
+            self._decrypt(data)
+            return
+        if len(self._start) < 3:
+            data = self._start + data
+            self._start = data[:3]
+            if len(data) < 3:
+                return
+            self._is_plain = self._start not in _TLS_STARTS
+            self._send_early()
+        if self._is_plain:
+            self.protocol.data_received(data)
+            return
+        self._handshake_bytes += len(data)
+        if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
+            self.drop(f"a TLS handshake of more than {HANDSHAKE_BYTES_MAX:,} bytes")
+        elif not self.failure:
+            self._incoming.write(data)
+            self._acceptor.enqueue(self)
+
+    def take_step(self) -> None:
+        """Advance the handshake with the bytes that have come."""
+        if self._socket.is_closing():
+            return
+        if not hasattr(self, "_tls"):
+            self._tls = self._acceptor.context().wrap_bio(self._incoming, self._outgoing, server_side=True)
+        try:
+            self.is_encrypted = self._shake_hands()
+        except ssl.SSLError as error:
+            # The caller closes, or the port's deadline does: a close from here could overtake the alert as a reset.
+            self._refuse(_failure(error))
+        if self.is_encrypted:
+            self._acceptor.forget(self)
+            self._send_early()
+            self._decrypt(b"")
+
+    def drop(self, reason: str) -> None:
+        """Close a connection whose handshake is above a limit."""
+        self._refuse(Refused(reason))
+        self._acceptor.forget(self)
+        self._socket.abort()
+
+    def _refuse(self, failure: Exception) -> None:
+        """Tell the port, once, why this caller gets no connection."""
+        if not self.failure:
+            self.failure = failure
+            self._acceptor.on_refused(f"refused {remote_address(self._socket)}: {failure}")
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send `data` as the caller speaks, or keep it until that is known."""
+        if self.is_encrypted:
+            super().write(data)
+        elif not self._is_plain:
+            self._early += data
+        elif not self._socket.is_closing():
+            self._socket.write(data)
+
+    def _send_early(self) -> None:
+        """Write again what the protocol wrote too early."""
+        early, self._early = self._early, b""
+        if early:
+            self.write(early)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Tell the protocol, and free OpenSSL's memory now: nodes seldom collect cycles."""
+        self._acceptor.forget(self)
+        protocol, self.protocol = self.protocol, asyncio.Protocol()
+        protocol.connection_lost(error)
+
+
+def _failure(error: ssl.SSLError) -> Exception:
+    """Return Refused for an error that lasts until somebody changes a certificate or setting; else ConnectionError."""
+    reason = ssl_reason(error)
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return Refused(f"TLS: its certificate is not accepted ({reason}): it must be valid, and from the own authority")
+    alert = reason.partition("alert ")[2]
+    if "certificate" in alert or alert in ("unknown ca", "decrypt error"):
+        return Refused(f"TLS: it refuses this side's certificate ({alert}): show a valid one from its authority")
+    if "version" in reason or "protocol" in reason:
+        return Refused(f"TLS: no version in common ({reason}): check the port, and the lowest version of both sides")
+    return ConnectionError(f"TLS: {reason}")
