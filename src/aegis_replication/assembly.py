@@ -4,7 +4,7 @@ import contextlib
 import os
 import platform
 import secrets
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -31,6 +31,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
+from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
@@ -45,7 +46,7 @@ MachineLike: TypeAlias = Any
 
 
 async def make_node(config: NodeConfig) -> Node:
-    """Return a node as `aegis node start` runs it, on its data directory and with TCP for peers and clients.
+    """Return a node as `aegis node start` runs it, on its data directory and with ports for peers and clients.
 
     It isn't started yet. But its ports are taken, so that it can tell the others which ones the system has chosen.
     A new node that is to join a cluster waits here until that cluster has said whether it is sharded.
@@ -81,7 +82,8 @@ async def make_node(config: NodeConfig) -> Node:
         raft, storage, machine, shards, client_address=config.advertise, peer_address=config.peer_advertise
     )
     own = wire.own_hello(config.cluster.name, config.node_id, introduction, limits)
-    return Node(
+    make_peers, make_clients = port_makers(config.transport.kind)
+    node = Node(
         NodeOptions(
             config=raft,
             cluster=config.cluster.name,
@@ -93,9 +95,9 @@ async def make_node(config: NodeConfig) -> Node:
             shard_limits=value_limits,
         ),
         storage=storage,
-        peers=TcpPeerTransport(own, config.peers, listen=peers, random=Random(), credentials=credentials),
+        peers=make_peers(own, config.peers, listen=peers, random=Random(), credentials=credentials),
         client_ports=[
-            TcpClientPort(
+            make_clients(
                 own,
                 listen=clients,
                 peer_address=config.peer_listen,
@@ -105,13 +107,37 @@ async def make_node(config: NodeConfig) -> Node:
         ],
         machines={DATA_GROUP: machine},
     )
+    serve_health(node, config.transport.kind)
+    return node
+
+
+def port_makers(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[..., TcpClientPort]]:
+    """Return the constructors of a node's transport to its peers, and of its port for clients."""
+    if kind == "tcp":
+        return TcpPeerTransport, TcpClientPort
+    from aegis_replication.transport.grpc.ports import GrpcClientPort, GrpcPeerTransport
+
+    return GrpcPeerTransport, partial(GrpcClientPort, takes_tcp=kind == "both")
+
+
+def serve_health(node: Node, kind: TransportKind) -> None:
+    """Let the node's gRPC ports, if it has any, say whether it is alive and ready."""
+    if kind == "tcp":
+        return
+    from aegis_replication.transport.grpc.ports import GrpcClientPort, GrpcPeerTransport
+
+    for port in (node.peer_transport, *node.client_ports):
+        if isinstance(port, GrpcPeerTransport | GrpcClientPort):
+            port.server.health.checks.update(liveness=node.liveness, readiness=node.readiness)
 
 
 async def _begins_sharded(config: NodeConfig, shards: ShardSettings, credentials: Credentials | None) -> bool:
     """Return whether a new directory is for a sharded cluster. Raises ConfigError if a founder's settings are bad."""
     if config.cluster.join:
         async with _answering_probes(config, "waits for the cluster that it is to join", credentials):
-            return await ask_if_sharded(config.node_id, config.cluster.name, config.cluster.join, credentials)
+            return await ask_if_sharded(
+                config.node_id, config.cluster.name, config.cluster.join, credentials, config.transport.kind
+            )
     shards.check_founding(len(config.peers) + 1)
     return bool(shards.given)
 
@@ -127,7 +153,11 @@ async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> 
 
 def open_ports(node: Node) -> str:
     """Return the addresses at which a running node listens, for people."""
-    listed = [f"clients {port.address}" for port in node.client_ports if isinstance(port, TcpClientPort)]
+    listed = [
+        f"clients {with_scheme(port.kind, port.address)}"
+        for port in node.client_ports
+        if isinstance(port, TcpClientPort)
+    ]
     if isinstance(node.peer_transport, TcpPeerTransport):
         listed.append(f"peers {node.peer_transport.address}")
     return ", ".join(listed)

@@ -19,6 +19,8 @@ from aegis_replication.assembly import (
     make_http_port,
     make_introduction,
     open_storage,
+    port_makers,
+    serve_health,
 )
 from aegis_replication.client.local_ports import LocalPort
 from aegis_replication.config.sharding import ShardSettings
@@ -35,12 +37,12 @@ from aegis_replication.storage.directory import has_identity
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.base import ClientPort, PeerTransport
+from aegis_replication.transport.kinds import TransportKind, check_kind
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.memory import MemoryNetwork, default_network
 from aegis_replication.transport.memory_clients import MemoryClientPort
-from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
+from aegis_replication.transport.tcp_clients import port_limits
 from aegis_replication.transport.tcp_links import called_within
-from aegis_replication.transport.tcp_peers import TcpPeerTransport
 from aegis_replication.transport.tls import Tls, load_credentials
 
 log = logging.getLogger("aegis.node")
@@ -79,7 +81,7 @@ class Addresses(msgspec.Struct, frozen=True, kw_only=True):
 class EmbeddedNode:
     """A node inside a program, with a port in memory for the clients there.
 
-    Peers with addresses are reached over TCP, those without in this program. `addresses.listen` opens a port for
+    Peers with addresses are reached by `transport`, those without in this program. `addresses.listen` opens a port for
     clients of other programs, and `http` one for probes and monitoring. That one answers until `stop`, also when the
     node has failed. `state_machine` is made anew at each start, so give a class rather than an instance. With
     `shards=None` the caller can only use a single group, and a sharded directory is refused.
@@ -92,7 +94,7 @@ class EmbeddedNode:
         *,
         cluster: str = "aegis",
         state_machine: MachineLike = None,
-        transport: PeerTransport | None = None,
+        transport: PeerTransport | TransportKind | None = None,
         network: MemoryNetwork | None = None,
         local_ports: LocalPorts | None = None,
         addresses: Addresses | None = None,
@@ -117,7 +119,10 @@ class EmbeddedNode:
         self.http_port: AdminPort | None = None  # while the node runs, if `http` asks for it
         self.local_ports = default_ports(cluster) if local_ports is None else local_ports
         self._network = network
-        self._transport = transport
+        self._transport = None if isinstance(transport, str) else transport
+        self.kind: TransportKind = transport if isinstance(transport, str) else "tcp"
+        check_kind(self.kind, "transport")
+        self._make_peers, self._make_clients = port_makers(self.kind)
         self._storage = storage
         self._kept: MemoryStorage | None = None  # a storage in memory, kept between two starts as a disk would be
         self._state_machine = state_machine
@@ -184,6 +189,7 @@ class EmbeddedNode:
             if self._addresses.listen:
                 port = await take_port(self._addresses.listen, what="listen")
             node = self._assemble(storage, machine, port)
+            serve_health(node, self.kind)
             if self._http:
                 self.http_port = make_http_port(node, self._http, credentials=self.credentials)
                 await self.http_port.start()
@@ -261,7 +267,7 @@ class EmbeddedNode:
         client_ports: list[ClientPort] = [local_port]
         if port is not None:
             limits = port_limits(raft.max_uncommitted_bytes)
-            client_ports.append(TcpClientPort(own, listen=port, limits=limits, credentials=self.credentials))
+            client_ports.append(self._make_clients(own, listen=port, limits=limits, credentials=self.credentials))
         return Node(
             NodeOptions(
                 config=raft,
@@ -279,7 +285,7 @@ class EmbeddedNode:
         )
 
     def _make_transport(self, own: wire.Hello) -> PeerTransport:
-        """Return the transport to the peers: over TCP if they have addresses, else within this program."""
+        """Return the transport to the peers: over the network if they have addresses, else within this program."""
         raft = self.raft
         if not raft.addresses:
             network = self._network or default_network(self.cluster)
@@ -295,7 +301,7 @@ class EmbeddedNode:
                 f"peers: no address for {', '.join(missing)}: give every node's, this one's too, "
                 f"as {{{missing[0]!r}: '127.0.0.1:7101', ...}}; or ids alone for nodes in this program"
             )
-        return TcpPeerTransport(
+        return self._make_peers(
             own, raft.addresses, listen=self._peer_listen, random=Random(), credentials=self.credentials
         )
 

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from aegis_replication.admin import MemberList
-from aegis_replication.client.client import connect
+from aegis_replication.client.client import Client, TcpDialer
 from aegis_replication.errors import AegisError, ChangePending, IncompatibleVersion, Retryable, WrongIdentity
 from aegis_replication.node import Node
 from aegis_replication.shard.catalog import CATALOG_VOTERS
-from aegis_replication.transport.tls import Tls
+from aegis_replication.transport.kinds import TransportKind, dialed_by
+from aegis_replication.transport.tls import Tls, load_credentials
 
 log = logging.getLogger("aegis.node")
 
@@ -19,7 +20,9 @@ PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
 
 
-async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True, tls: Tls | None = None) -> None:
+async def join(
+    node: Node, addresses: Sequence[str], *, as_voter: bool = True, tls: Tls | None = None, kind: TransportKind = "tcp"
+) -> None:
     """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
 
     The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
@@ -47,7 +50,8 @@ async def join(node: Node, addresses: Sequence[str], *, as_voter: bool = True, t
     while not _is_member(node):
         pause = PAUSE_SECONDS
         try:
-            async with connect("aegis://" + ",".join(addresses), cluster=node.options.cluster, tls=tls) as database:
+            dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))
+            async with Client(dialer, addresses) as database:
                 members = await database.members(timeout=ATTEMPT_SECONDS)
                 _check_format(node, members)
                 await database.add_node(

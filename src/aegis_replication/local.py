@@ -33,6 +33,7 @@ from aegis_replication.offline.restoring import restore as restore_backup
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.storage.directory import has_identity, read_identity
 from aegis_replication.storage.files import RealFiles
+from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.memory import MemoryNetwork
 from aegis_replication.transport.tls import Tls
 
@@ -53,6 +54,7 @@ def open(
     cluster: str = "aegis",
     state_machine: MachineLike = None,
     own_thread: bool = False,
+    transport: TransportKind = "tcp",
     tls: Tls | None = None,
     insecure: bool = False,
     joins: bool = False,
@@ -80,6 +82,7 @@ def open(
     * `cluster`: the cluster's name. Nodes and clients of another one are refused.
     * `joins=True`: found no cluster, and wait until a running one adds this node (`add_node`, `replace_node`). `peers`
       needs only this node's own address then.
+    * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
     * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
@@ -122,6 +125,7 @@ def open(
         local_ports=LocalPorts() if is_alone else None,
         addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
         http=http,
+        transport=transport,
         tls=tls,
         insecure=insecure,
         joins=joins,
@@ -174,7 +178,9 @@ class Database(Client):
         raft = member.raft
         endpoints = [member.id] if raft.addresses else [member.id, *raft.peers]
         super().__init__(
-            LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials)), endpoints, timeout=timeout
+            LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials, kind=dialed_by(member.kind))),
+            endpoints,
+            timeout=timeout,
         )
         self._refuse(_not_started)
         self._member = member

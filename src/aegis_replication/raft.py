@@ -44,6 +44,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
 
 CALLS_MAX: Final = 100_000
@@ -58,8 +59,10 @@ class RaftNode:
             done = await node.propose(Inventory.reserve, "sku", 3)
 
     `storage` is a directory, a Storage, or None for memory. Peers given as ids are found in this program, by the name
-    `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP. Without
-    `state_machine` the node replicates keys and values. A node may be started again after a stop, on the same storage.
+    `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP, or with
+    `transport="grpc"` over gRPC. Without `state_machine` the node replicates keys and values.
+
+    A node may be started again after a stop, on the same storage.
     When it ends by itself, such as for a failed disk, calls raise NodeFailed at once, and so does `async with`.
     """
 
@@ -68,7 +71,7 @@ class RaftNode:
         config: RaftConfig,
         storage: StorageLike = None,
         *,
-        transport: PeerTransport | None = None,
+        transport: PeerTransport | TransportKind | None = None,
         state_machine: MachineLike = None,
         cluster: str = "aegis",
         tls: Tls | None = None,

@@ -1,4 +1,4 @@
-"""The transports in memory and over TCP keep the same promises, on asyncio's loop and on uvloop's."""
+"""The transports in memory, over TCP and over gRPC keep the same promises, on asyncio's loop and on uvloop's."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -10,6 +10,7 @@ import pytest
 
 from aegis_replication.errors import LimitExceeded, Refused
 from aegis_replication.ids import NodeId
+from aegis_replication.transport import GrpcClientPort, GrpcPeerTransport
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection, connect_tcp
 from aegis_replication.transport.memory import MemoryNetwork
@@ -39,6 +40,8 @@ from aegis_replication.wire import (
 
 HUNG_SECONDS = 60.0  # says "hung", measures nothing
 LIMITS = Limits(request_bytes=100_000, packet_bytes=1_500_000)
+PEER_TRANSPORTS = {"tcp": TcpPeerTransport, "grpc": GrpcPeerTransport}
+CLIENT_PORTS = {"tcp": TcpClientPort, "grpc": GrpcClientPort}
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
@@ -105,7 +108,7 @@ class World:
             await transport.start(heard)
         else:
             listen = self.addresses.get(node, "127.0.0.1:0")
-            transport = TcpPeerTransport(own, {}, listen=listen, random=Random(7), queue_bytes=queue_bytes)
+            transport = PEER_TRANSPORTS[self.kind](own, {}, listen=listen, random=Random(7), queue_bytes=queue_bytes)
             await transport.start(heard)
             self.addresses[node] = transport.address
             # A port that nobody listens on stands for peers that aren't started yet.
@@ -126,7 +129,7 @@ class World:
         return first, heard_by_first, second, heard_by_second
 
 
-@pytest.fixture(params=["memory", "tcp"])
+@pytest.fixture(params=["memory", "tcp", "grpc"])
 async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     world = World(request.param)
     yield world
@@ -318,7 +321,9 @@ class Counter:
 
     def __init__(self, kind: str) -> None:
         own = Hello("client", 1, 1, cluster="c", node="n1", limits=LIMITS)
-        self.client_port: Any = MemoryClientPort(own) if kind == "memory" else TcpClientPort(own, listen="127.0.0.1:0")
+        self.client_port: Any = (
+            MemoryClientPort(own) if kind == "memory" else CLIENT_PORTS[kind](own, listen="127.0.0.1:0")
+        )
         self.node = Asked()
         self.replies: list[tuple[int, int, bytes]] = []
         self.lost: list[str] = []
@@ -328,14 +333,19 @@ class Counter:
         if isinstance(self.client_port, MemoryClientPort):
             return await self.client_port.connect(own, on_replies=self.on_replies, on_lost=self.lost.append)
         return await connect_tcp(
-            self.client_port.address, own, timeout=HUNG_SECONDS, on_replies=self.on_replies, on_lost=self.lost.append
+            self.client_port.address,
+            own,
+            timeout=HUNG_SECONDS,
+            on_replies=self.on_replies,
+            on_lost=self.lost.append,
+            kind=self.client_port.kind,
         )
 
     def on_replies(self, packets: list[bytes]) -> None:
         self.replies += [decode_reply(packet) for packet in packets]
 
 
-@pytest.fixture(params=["memory", "tcp"])
+@pytest.fixture(params=["memory", "tcp", "grpc"])
 async def counter(request: pytest.FixtureRequest) -> AsyncIterator[Counter]:
     counter = Counter(request.param)
     await counter.client_port.start(counter.node)

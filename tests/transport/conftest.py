@@ -4,16 +4,20 @@ import asyncio
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any
 
 import pytest
 
+from aegis_replication.assembly import port_makers
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.handshake import take_hello
+from aegis_replication.transport.kinds import TransportKind, connect_by, wait_streams_closed
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from aegis_replication.transport.tls_layer import open_connection
 from aegis_replication.wire import Hello, Limits, Request, encode_hello
 
 HUNG_SECONDS = 60.0  # says "hung", measures nothing
@@ -76,15 +80,20 @@ class Heard:
 
 
 class Stranger:
-    """A raw socket: sends what it likes, reads what comes."""
+    """A raw socket or gRPC stream: sends what it likes, reads what comes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def connect(cls, address: str) -> "Stranger":
+    async def connect(cls, address: str, kind: TransportKind = "tcp") -> "Stranger":
         host, _, port = address.rpartition(":")
-        return cls(*await asyncio.open_connection(host, int(port)))
+        made: list[Stranger] = []
+        protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader(), lambda *ends: made.append(cls(*ends)))
+        await connect_by(
+            kind, partial(open_connection, host=host, port=int(port), credentials=None), lambda: protocol, address
+        )
+        return made[0]
 
     async def send(self, data: bytes) -> None:
         self.writer.write(data)
@@ -125,7 +134,8 @@ class Stranger:
 class Sandbox:
     """Makes nodes' transports and ports, strangers and hostile servers, and closes them all."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: TransportKind = "tcp") -> None:
+        self.kind = kind
         self.heard = Heard()
         self._closing: list[Callable[[], Awaitable[object]]] = []
         self.strangers: list[Stranger] = []
@@ -138,7 +148,7 @@ class Sandbox:
         """Node n1's transport; it knows n2, which nobody is unless a test is."""
         own = options.pop("own", self.own())
         known = {"n2": "127.0.0.1:1"} if peers is None else peers
-        transport = TcpPeerTransport(own, known, listen="127.0.0.1:0", random=Random(7), **options)
+        transport = port_makers(self.kind)[0](own, known, listen="127.0.0.1:0", random=Random(7), **options)
         await transport.start(self.heard)
         transport._timer.cancel()  # tests check for signs of life themselves: a busy machine must not end a connection
         self._closing.append(transport.stop)
@@ -146,13 +156,15 @@ class Sandbox:
 
     async def clients_port(self, **options: Any) -> TcpClientPort:
         """Node n1's port for clients."""
-        client_port = TcpClientPort(self.own(), listen="127.0.0.1:0", peer_address="127.0.0.1:6666", **options)
+        client_port = port_makers(self.kind)[1](
+            self.own(), listen="127.0.0.1:0", peer_address="127.0.0.1:6666", **options
+        )
         await client_port.start(self.heard)
         self._closing.append(client_port.stop)
         return client_port
 
     async def stranger(self, address: str, first: bytes = b"") -> Stranger:
-        stranger = await Stranger.connect(address)
+        stranger = await Stranger.connect(address, self.kind)
         self.strangers.append(stranger)
         if first:
             await stranger.send(first)
@@ -203,12 +215,19 @@ class Sandbox:
             stranger.close()
         for close in reversed(self._closing):
             await close()
+        await wait_streams_closed()
         await asyncio.sleep(0)
 
 
 @pytest.fixture
-async def sandbox() -> AsyncIterator[Sandbox]:
-    sandbox = Sandbox()
+def transport_kind() -> TransportKind:
+    """The transport of the sandbox's ports and strangers. A test may be parametrised with others."""
+    return "tcp"
+
+
+@pytest.fixture
+async def sandbox(transport_kind: TransportKind) -> AsyncIterator[Sandbox]:
+    sandbox = Sandbox(transport_kind)
     yield sandbox
     await sandbox.close()
 

@@ -23,6 +23,7 @@ from aegis_replication.node import Node
 from aegis_replication.node.node import EXPECTED_FAILURES
 from aegis_replication.observability.logs import LogFormat, LogLevel, configure_logging
 from aegis_replication.observability.writing import LineWriter, printable
+from aegis_replication.transport.kinds import TransportKind
 
 app = App(
     name="node",
@@ -79,6 +80,7 @@ def start(
     host: str | None = None,
     zone: str | None = None,
     http: str | None = None,
+    transport: TransportKind | None = None,
     learner: Annotated[bool | None, Parameter(negative=())] = None,
     priority: int | None = None,
     cluster: str | None = None,
@@ -124,6 +126,8 @@ def start(
         The rack or zone that this node stands in. Replicas of a shard are spread over zones.
     http
         Where probes and Prometheus connect, such as 127.0.0.1:7482; nowhere unless given.
+    transport
+        How peers and clients talk to this node; tcp unless given. both: as grpc, and clients may speak TCP too.
     learner
         With --join: stay a learner, which gets every entry and counts for nothing.
     priority
@@ -172,6 +176,7 @@ def start(
             "node.host": host,
             "node.zone": zone,
             "node.http": http,
+            "transport.kind": transport,
             "node.learner": learner,
             "node.loop": loop,
             "node.log_level": log_level,
@@ -274,7 +279,13 @@ async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[
 async def _join(node: Node, settings: NodeConfig) -> None:
     """Become a member if `--join` is given. Raises only an error that waiting can't mend."""
     if settings.cluster.join:
-        await join_cluster(node, settings.cluster.join, as_voter=not settings.node.learner, tls=settings.tls())
+        await join_cluster(
+            node,
+            settings.cluster.join,
+            as_voter=not settings.node.learner,
+            tls=settings.tls(),
+            kind=settings.transport.kind,
+        )
     await asyncio.Event().wait()
 
 

@@ -10,6 +10,7 @@ from aegis_replication.client.client import Client, connect
 from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.demo.control import with_other_demo_nodes
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7480"
@@ -23,7 +24,7 @@ class Target:
     endpoints: Annotated[str, Parameter(env_var="AEGIS_ENDPOINTS")] = DEFAULT_ENDPOINTS
     """Client addresses of some nodes, host:port with commas between; the leader is found from there.
 
-    A running `aegis demo` that has the default address is found with all its nodes."""
+    For gRPC, begin with grpc://. A running `aegis demo` that has the default address is found with all its nodes."""
 
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
     """The cluster's name: nodes of another one are refused. Any, if not given."""
@@ -55,11 +56,13 @@ class Target:
         addresses = list(parse_endpoints(self.endpoints))
         return with_other_demo_nodes(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses
 
+    def url(self, addresses: str) -> str:
+        """Return `addresses` with the scheme of the endpoints."""
+        return with_scheme(kind_of(self.endpoints), addresses)
+
     def connect(self) -> Client:
         """Return a client of that cluster."""
-        return connect(
-            "aegis://" + ",".join(self.addresses()), cluster=self.cluster, timeout=self.timeout, tls=self.tls()
-        )
+        return connect(self.url(",".join(self.addresses())), cluster=self.cluster, timeout=self.timeout, tls=self.tls())
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

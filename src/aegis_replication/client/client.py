@@ -67,6 +67,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.two_phase import parse_id
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
+from aegis_replication.transport.kinds import TransportKind, kind_of
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
 Found: TypeAlias = list[KeyValue | None]
@@ -98,7 +99,7 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
             await db.put("greeting", "hello")
 
     One address is enough, since the cluster names the other nodes; with several, one of them may be down. Without a
-    port, 7480 is taken. Nothing is sent before the first call.
+    port, 7480 is taken. "grpc://" is for nodes that speak gRPC. Nothing is sent before the first call.
 
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.
@@ -106,20 +107,30 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
 
     Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
     """
-    return Client(TcpDialer(cluster, load_credentials(tls)), parse_endpoints(addresses), timeout=timeout)
+    endpoints = parse_endpoints(addresses)
+    return Client(TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses)), endpoints, timeout=timeout)
 
 
 class TcpDialer:
-    """Connects a client to nodes over TCP. Nodes of another `cluster` refuse it; "": any cluster."""
+    """Connects a client to nodes over TCP, or gRPC on it. Nodes of another `cluster` refuse it; "": any cluster."""
 
-    def __init__(self, cluster: str = "", credentials: Credentials | None = None) -> None:
+    def __init__(
+        self, cluster: str = "", credentials: Credentials | None = None, *, kind: TransportKind = "tcp"
+    ) -> None:
+        self._kind = kind
         self._credentials = credentials
         self._hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to the node at `address`. Raises Unavailable, Refused or ProtocolError."""
         return await connect_tcp(
-            address, self._hello, timeout=timeout, on_replies=on_replies, on_lost=on_lost, credentials=self._credentials
+            address,
+            self._hello,
+            timeout=timeout,
+            on_replies=on_replies,
+            on_lost=on_lost,
+            credentials=self._credentials,
+            kind=self._kind,
         )
 
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.addresses import Address, parse_address
+from aegis_replication.transport.kinds import SCHEMES
 
 SCHEME: Final = "aegis://"
 DEFAULT_PORT: Final = 7480
@@ -11,15 +12,16 @@ ENDPOINTS_MAX: Final = 64
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:
-    """Return the "host:port" of each node that `text` names. It may begin with aegis://; the default port is 7480.
+    """Return the "host:port" of each node that `text` names. It may begin with aegis:// or grpc://.
 
-    Raises InvalidArgument for another scheme, for anything that isn't an address, and unless there are 1 to 64.
+    The default port is 7480. Raises InvalidArgument for another scheme, for anything that isn't an address, and unless
+    there are 1 to 64.
     """
     if not isinstance(text, str):
         raise InvalidArgument(f"addresses {text!r}: give text such as 'aegis://n1:7480,n2:7480'")
     scheme, separator, rest = text.partition("://")
-    if separator and scheme != "aegis":
-        raise InvalidArgument(f"{text!r}: {scheme}:// is not supported; give aegis://host:port,host:port")
+    if separator and (not scheme or scheme not in SCHEMES):
+        raise InvalidArgument(f"{text!r}: {scheme}:// is not supported; give aegis://host:port,host:port, or grpc://")
     listed = (rest if separator else text).rstrip("/")
     parts = [part.strip() for part in listed.split(",") if part.strip()]
     if not 1 <= len(parts) <= ENDPOINTS_MAX:

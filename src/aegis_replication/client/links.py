@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from aegis_replication.errors import Refused, Unavailable
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
+from aegis_replication.transport.kinds import wait_streams_closed
 
 
 class Dialer(Protocol):
@@ -108,6 +109,7 @@ class Links:
         links, self._links = self._links, {}
         for link in links.values():
             link.connection.close()
+        await wait_streams_closed()
 
 
 def ignore_error(future: "asyncio.Future[Any]") -> None:

@@ -27,6 +27,7 @@ from aegis_replication.decoding import text_lines
 from aegis_replication.errors import ConfigError
 from aegis_replication.ids import NodeId, node_id
 from aegis_replication.transport.addresses import is_wildcard, parse_address
+from aegis_replication.transport.kinds import check_kind
 
 ENVIRONMENT_PREFIX: Final = "AEGIS_"
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2018\u2019\u201c\u201d\u200b]")
@@ -167,7 +168,7 @@ def _converted(key: str, field: Any, setting: _Given) -> Any:
     if key == "cluster.peers":
         value = [*_peers_of_text(value)] if isinstance(value, str) else _plain_peers(value)
     elif key == "cluster.join" and isinstance(value, str):
-        value = [part.strip() for part in value.split(",") if part.strip()]
+        value = [part.strip() for part in value.rpartition("://")[2].split(",") if part.strip()]
     elif key == "cluster.node_id" and type(value) is int:
         value = str(value)
     elif isinstance(value, str) and value.lower() in _choices(field):
@@ -318,6 +319,7 @@ def _check_values(config: NodeConfig) -> None:
             "node.tls_cert is missing beside the other TLS settings: give --tls-cert, such as "
             f"certs/{config.node_id}.crt from `aegis cert node {config.node_id}`"
         )
+    check_kind(config.transport.kind, f"{_place(config.origin('transport.kind'))}transport.kind")
     open_to_others = exposed(config)
     if open_to_others and not config.node.insecure:
         key, address = open_to_others[0]

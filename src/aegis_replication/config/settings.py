@@ -17,6 +17,7 @@ from aegis_replication.config.sharding import (
 from aegis_replication.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
 from aegis_replication.wire import Limits
 
@@ -148,6 +149,14 @@ class ShardingSection(_Section, frozen=True):
     ] = 300_000
 
 
+class TransportSection(_Section, frozen=True):
+    """[transport]: how packets travel."""
+
+    kind: Annotated[TransportKind, _about("for peers and clients; both: as grpc, and clients may speak TCP too")] = (
+        "tcp"
+    )
+
+
 class LimitsSection(_Section, frozen=True):
     """[limits]: how large things may be."""
 
@@ -160,6 +169,7 @@ SECTIONS: Final[dict[str, type[_Section]]] = {
     "replication": ReplicationSection,
     "raft": RaftSection,
     "sharding": ShardingSection,
+    "transport": TransportSection,
     "limits": LimitsSection,
 }
 
@@ -213,6 +223,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     replication: ReplicationSection = ReplicationSection()
     raft: Any = RaftSection()
     sharding: ShardingSection = ShardingSection()
+    transport: TransportSection = TransportSection()
     limits: LimitsSection = LimitsSection()
     origins: dict[str, str] = {}
 

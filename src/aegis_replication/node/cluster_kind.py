@@ -9,6 +9,7 @@ from aegis_replication import wire
 from aegis_replication.errors import AegisError
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.client_connection import connect_tcp
+from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.tls import Credentials
 
 log = logging.getLogger("aegis.node")
@@ -18,7 +19,11 @@ _PAUSE_SECONDS: Final = 0.5
 
 
 async def ask_if_sharded(
-    node: NodeId, cluster: str, addresses: Sequence[str], credentials: Credentials | None = None
+    node: NodeId,
+    cluster: str,
+    addresses: Sequence[str],
+    credentials: Credentials | None = None,
+    kind: TransportKind = "tcp",
 ) -> bool:
     """Return whether the cluster that serves clients at `addresses` is sharded. Asks until one of its nodes answers."""
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
@@ -34,6 +39,7 @@ async def ask_if_sharded(
                     on_replies=lambda _: None,
                     on_lost=lambda _: None,
                     credentials=credentials,
+                    kind=dialed_by(kind),
                 )
             except AegisError as error:
                 errors.append(str(error))

@@ -630,7 +630,7 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
             db.put("greeting", "hello")
 
     One address is enough, since the cluster names the other nodes; with several, one of them may be down. Without a
-    port, 7480 is taken. Nothing is sent before the first call.
+    port, 7480 is taken. "grpc://" is for nodes that speak gRPC. Nothing is sent before the first call.
 
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.

@@ -19,6 +19,7 @@ from aegis_replication.node.event_streams import BUFFER, EventStream
 from aegis_replication.offline.restoring import Restored
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.sync.client import Client
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
 
 
@@ -219,6 +220,7 @@ def open(
     cluster: str = "aegis",
     state_machine: MachineLike = None,
     own_thread: bool = False,
+    transport: TransportKind = "tcp",
     tls: Tls | None = None,
     insecure: bool = False,
     joins: bool = False,
@@ -246,6 +248,7 @@ def open(
     * `cluster`: the cluster's name. Nodes and clients of another one are refused.
     * `joins=True`: found no cluster, and wait until a running one adds this node (`add_node`, `replace_node`). `peers`
       needs only this node's own address then.
+    * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
     * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
@@ -285,6 +288,7 @@ def open(
             cluster=cluster,
             state_machine=state_machine,
             own_thread=own_thread,
+            transport=transport,
             tls=tls,
             insecure=insecure,
             joins=joins,

@@ -1,1 +1,32 @@
-"""How packets travel between nodes and from clients: in memory and over TCP."""
+"""How packets travel between nodes and from clients: in memory, over TCP and over gRPC.
+
+Each transport has a class for peers and one for clients, which keep the contracts `PeerTransport` and `ClientPort`.
+Names are imported at their first use, and only those of gRPC need the extra "grpc".
+"""
+
+from importlib import import_module
+from typing import Any
+
+_HOMES = {
+    "PeerTransport": "base",
+    "PeerHandler": "base",
+    "ClientPort": "base",
+    "ClientHandler": "base",
+    "MemoryNetwork": "memory",
+    "MemoryPeerTransport": "memory",
+    "MemoryClientPort": "memory_clients",
+    "TcpPeerTransport": "tcp_peers",
+    "TcpClientPort": "tcp_clients",
+    "GrpcPeerTransport": "grpc.ports",
+    "GrpcClientPort": "grpc.ports",
+}
+
+__all__ = [*_HOMES]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name.startswith("Grpc"):
+        import_module(f"{__name__}.kinds").require_grpc(name)
+    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

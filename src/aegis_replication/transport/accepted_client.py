@@ -11,6 +11,7 @@ from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.transport.base import ClientHandler
 from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
 from aegis_replication.transport.keepalive import WatchedProtocol
+from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
 from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
 from aegis_replication.transport.packets import MALFORMED
 from aegis_replication.transport.reporting import Reporter, quoted
@@ -71,6 +72,7 @@ class AcceptingPort(Protocol):
     counts: Counter[str]
     report: Reporter
     large: LargeRequests
+    kind: TransportKind
     credentials: Credentials | None
 
     @property
@@ -80,8 +82,11 @@ class AcceptingPort(Protocol):
     def on_connected(self, connection: "AcceptedClient") -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
 
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Take over an HTTP/2 connection that began with `first`. Returns False if the port serves no gRPC."""
+
     def on_stranger(self, text: str) -> None:
-        """Count and log a caller that is refused for its TLS or its certificate."""
+        """Count and log a caller that is refused for its transport, its TLS or its certificate."""
 
     def on_accepted(self, connection: "AcceptedClient") -> int:
         """Return the number of a connection whose handshake is over."""
@@ -282,6 +287,9 @@ class AcceptedClient(WatchedProtocol):
         port = self._port
         try:
             hello = take_hello(self._rest)
+        except SpeaksHttp2 as error:
+            self._on_http2(error)
+            return False
         except MALFORMED as error:
             self._on_malformed(error)
             return False
@@ -296,6 +304,8 @@ class AcceptedClient(WatchedProtocol):
             self.close()
             return False
         reason = self.surplus or client_mismatch(port.own, hello, port.peer_address)
+        if port.kind == "grpc" and not is_grpc(self.transport):
+            reason = reason or ONLY_GRPC
         if reason:
             port.counts["refused"] += not self.surplus
             port.report.log_change("refused", f"refused {quoted(hello.role)} from {self.remote}: {reason}")
@@ -307,6 +317,17 @@ class AcceptedClient(WatchedProtocol):
         self._packet_seconds = self._needed = 0
         self._number = port.on_accepted(self)
         return True
+
+    def _on_http2(self, error: SpeaksHttp2) -> None:
+        """Leave the connection to the port's gRPC server, or tell the caller that there is none and let it close."""
+        self._stop_taking()
+        if is_grpc(self.transport):
+            self._on_malformed(error)
+        elif self._port.take_http2(self.transport, error.received):
+            self._port.on_ended(self)
+        else:
+            self._port.on_stranger(f"refused {self.remote}: {error}")
+            self.transport.write(http2_refusal())
 
     def _on_malformed(self, error: Exception) -> None:
         """Close a connection that brought other bytes than the protocol's."""

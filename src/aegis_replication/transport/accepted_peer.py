@@ -10,6 +10,7 @@ from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
+from aegis_replication.transport.kinds import SpeaksHttp2, http2_refusal, is_grpc
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
@@ -54,6 +55,9 @@ class AcceptingPort(Protocol):
 
     def on_refused(self, connection: "AcceptedPeer", hello: Hello, reason: str) -> None:
         """Count a caller that gets no connection."""
+
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Take over an HTTP/2 connection that began with `first`. Returns False if the port serves no gRPC."""
 
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its TLS or its certificate."""
@@ -152,8 +156,23 @@ class AcceptedPeer(WatchedProtocol):
             packets = self._packets.take(data, PIECE_BYTES)
             self._port.counts["received"] += len(packets)
             self._take(packets)
+        except SpeaksHttp2 as error:
+            self._on_http2(error)
         except MALFORMED as error:
             self._port.on_malformed(self, error)
+
+    def _on_http2(self, error: SpeaksHttp2) -> None:
+        """Leave the connection to the port's gRPC server, or tell the caller that there is none and let it close.
+
+        That is no refusal to count: a peer comes back over TCP.
+        """
+        self._is_closing = True
+        if is_grpc(self.transport):
+            self._port.on_malformed(self, error)
+        elif self._port.take_http2(self.transport, error.received):
+            self._port.on_ended(self)
+        else:
+            self.transport.write(http2_refusal())
 
     def _take(self, packets: list[bytes]) -> None:
         """Hand messages to the node, and answer signs of life."""

@@ -2,12 +2,15 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
 from aegis_replication.transport.dialing import dial, no_answer
 from aegis_replication.transport.keepalive import WatchedProtocol
+from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind, connect_by
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
+from aegis_replication.transport.reporting import LOG
 from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
 from aegis_replication.transport.tls import Credentials, node_mismatch
 from aegis_replication.transport.tls_layer import certified_of, open_connection
@@ -32,7 +35,7 @@ _REPLY_EXTRA_BYTES: Final = 64 * 1024  # that a reply adds to the largest reques
 
 
 class ClientConnection(Protocol):
-    """A client's connection to a node, over TCP or in the memory of one program.
+    """A client's connection to a node, over TCP, over gRPC or in the memory of one program.
 
     Replies come to `on_replies`: all packets of one read, as a list, without their lengths (see `wire.decode_reply`).
     `on_lost` is called once, with the reason, when the connection ends by itself.
@@ -60,8 +63,9 @@ async def connect_tcp(
     on_lost: OnLost,
     ping_seconds: float = PING_SECONDS,
     credentials: Credentials | None = None,
+    kind: TransportKind = "tcp",
 ) -> ClientConnection:
-    """Connect to the node whose port for clients is at `address` ("host:port"), and shake hands.
+    """Connect to the node whose port for clients is at `address` ("host:port") by `kind`, and shake hands.
 
     Raises Unavailable when nobody answers in time or the node has too many connections, Refused when the node refuses
     this client or shows a bad certificate, and ProtocolError when something else than a node answers.
@@ -70,10 +74,13 @@ async def connect_tcp(
     async def connect(host: str, port: int) -> TcpClientConnection:
         """Connect to one IP address of the node, and shake hands."""
         try:
-            protocol = await open_connection(
-                lambda: TcpClientConnection(address, hello, on_replies, on_lost), host, port, credentials
+            protocol = await connect_by(
+                kind,
+                partial(open_connection, host=host, port=port, credentials=credentials),
+                partial(TcpClientConnection, address, hello, on_replies, on_lost),
+                address,
             )
-        except Refused as error:
+        except (Refused, OnlyTcp) as error:
             raise Refused(f"{address}: {error}") from None
         try:
             await protocol.wait_until_up()
@@ -94,7 +101,7 @@ async def connect_tcp(
 
 
 class TcpClientConnection(WatchedProtocol):
-    """A connection over TCP. The requests of one turn of the event loop are sent with one write."""
+    """A connection over TCP, or a gRPC stream. The requests of one turn of the event loop are sent with one write."""
 
     __slots__ = (
         "_address",
@@ -226,6 +233,8 @@ class TcpClientConnection(WatchedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Tell whoever waits for the handshake, or for replies, that the node has closed the connection."""
+        if isinstance(error, StreamCut) and self.is_up:  # calls are sent again, so no error would show it
+            LOG.warning("%s: %s", self._address, error)
         refusal = Refused(f"{self._address}: {error}") if isinstance(error, Refused) else None
         self._lose(f"{self._address} closed the connection" + (f": {error}" if error else ""), refusal)
 

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 from aegis_replication.errors import ProtocolError, Refused
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_SILENCE_MAX, WatchedProtocol
+from aegis_replication.transport.kinds import is_grpc
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, tune_socket, wait_for_event
@@ -53,7 +54,7 @@ class DialedPeer(WatchedProtocol):
         self.ended = asyncio.Event()
         self.was_up = False  # whether the handshake succeeded
         self.host = ""  # the IP address that was dialed
-        self.refusal = ""  # why the peer refuses this node's certificate; "" if it doesn't
+        self.refusal = ""  # why the peer refuses this node's certificate, or a proxy the call; "" if neither does
         self._link = link
         self._packets = PacketBuffer()
         # When those signs of life were sent that have no answer yet.
@@ -127,7 +128,7 @@ class DialedPeer(WatchedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Tell the link that the connection has ended, and whoever waits for that."""
-        if isinstance(error, Refused):
+        if isinstance(error, Refused) or (error and is_grpc(self.transport)):
             self.refusal = str(error)
         self._link.on_lost(self, self._reason or (str(error) if error else "closed by the peer"))
         self.is_decided.set()

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from aegis_replication.errors import ConfigError, ProtocolError
+from aegis_replication.transport.kinds import check_not_http2
 from aegis_replication.transport.reporting import quoted
 from aegis_replication.wire import (
     HELLO,
@@ -39,6 +40,7 @@ def take_hello(buffer: bytearray) -> Hello | None:
     if not len(_FIRST_BYTES) < size <= HELLO_BYTES_MAX or not _FIRST_BYTES.startswith(seen):
         if buffer.startswith(b"\x16\x03"):
             raise ProtocolError("the other side speaks TLS, and this one has no certificate: see --tls-cert")
+        check_not_http2(buffer)
         begins = quoted(bytes(buffer[:16]))
         raise ProtocolError(f"the first packet is not an aegis handshake (it begins with {begins}): is the port right?")
     after = LENGTH.size + size

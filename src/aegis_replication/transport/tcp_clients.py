@@ -10,6 +10,7 @@ import msgspec
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
 from aegis_replication.transport.base import ClientHandler
 from aegis_replication.transport.handshake import fit_hello
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.large_requests import LargeRequests
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
@@ -51,6 +52,9 @@ class TcpClientPort:
     `own` names the node and its cluster, and the limits that clients are told. `listen` is "host:port", or a port that
     was taken already.
     """
+
+    kind: TransportKind = "tcp"  # of the clients that are served
+    descriptors_each = 1  # that a connection takes
 
     def __init__(
         self,
@@ -155,7 +159,9 @@ class TcpClientPort:
 
     def _find_surplus(self, address: str) -> str:
         """Return why one more connection from `address` is too many; "" when it isn't."""
-        connections_max = min(self.limits.connections, max(16, descriptors_max() - DESCRIPTORS_KEPT))
+        connections_max = min(
+            self.limits.connections, max(16, (descriptors_max() - DESCRIPTORS_KEPT) // self.descriptors_each)
+        )
         if len(self.open_connections) - self.surplus_now >= connections_max:
             return f"{self.own.node} has {connections_max} connections, its limit: try another node, or later"
         if self._per_address[address] >= self.limits.connections_per_address:
@@ -165,8 +171,12 @@ class TcpClientPort:
             )
         return ""
 
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Return False: this port serves no gRPC."""
+        return False
+
     def on_stranger(self, text: str) -> None:
-        """Count and log a caller that is refused for its TLS or its certificate."""
+        """Count and log a caller that is refused for its transport, its TLS or its certificate."""
         self.counts["refused"] += 1
         self.report.log_change("stranger", text)
 

@@ -1,4 +1,4 @@
-"""The link to one peer over TCP: it dials the peer again and again, and sends it urgent packets before bulk."""
+"""The link to one peer: it dials the peer again and again, and sends it urgent packets before bulk."""
 
 import asyncio
 import logging
@@ -18,6 +18,7 @@ from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS, DialedPeer
 from aegis_replication.transport.dialing import dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
+from aegis_replication.transport.kinds import TransportKind, connect_by, is_grpc
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import socket_error, wait_for_event
 from aegis_replication.transport.tls import Credentials
@@ -85,6 +86,7 @@ class PeerLink:
         "_cut",
         "_handler",
         "_is_paused",
+        "_kind",
         "_packet_bytes_max",
         "_retry",
         "_task",
@@ -112,6 +114,7 @@ class PeerLink:
         random: Random,
         queue_bytes_max: int,
         credentials: Credentials | None = None,
+        kind: TransportKind = "tcp",
         given: str = "",
     ) -> None:
         """`address` is where the cluster says that `peer` is, `given` where the settings of this start say so."""
@@ -124,6 +127,7 @@ class PeerLink:
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
         self._backoff = Backoff(random)
         self._credentials = credentials
+        self._kind = kind
         self._handler = handler
         self._connection: DialedPeer | None = None  # perhaps still shaking hands
         self._transport: asyncio.Transport | None = None  # the connection's, only while the link is up
@@ -293,7 +297,8 @@ class PeerLink:
 
         async def connect(host: str, port: int) -> DialedPeer:
             """Connect to one IP address of the peer."""
-            connection = await open_connection(partial(DialedPeer, self), host, port, self._credentials, self.peer)
+            below = partial(open_connection, host=host, port=port, credentials=self._credentials, node=self.peer)
+            connection = await connect_by(self._kind, below, partial(DialedPeer, self), address)
             connection.host = host
             return connection
 
@@ -353,7 +358,8 @@ class PeerLink:
             return reason
         for address in self.where.all:
             self.report.forget(self._subject(address))
-        self.report.log(f"peer={self.peer}: connected to {self.where.now}")
+        over = "" if self._kind == "tcp" else " over gRPC" if is_grpc(connection.transport) else " over TCP"
+        self.report.log(f"peer={self.peer}: connected to {self.where.now}{over}")
         self.counts.connects += 1
         self._packet_bytes_max = min(hello.limits.packet_bytes, self.own.limits.packet_bytes)
         self._transport = connection.transport

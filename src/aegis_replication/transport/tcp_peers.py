@@ -19,6 +19,7 @@ from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.handshake import Refusal, fit_hello, peer_mismatch
 from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import wait_for_event
@@ -55,6 +56,8 @@ class TcpPeerTransport:
     When `send` returns, the packet is the system's unless the peer's socket is full: nothing waits for the end of a
     turn of the loop.
     """
+
+    kind: TransportKind = "tcp"  # by which peers are dialed
 
     def __init__(
         self,
@@ -157,6 +160,7 @@ class TcpPeerTransport:
             random=self._random,
             queue_bytes_max=self._queue_bytes,
             credentials=self.credentials,
+            kind=self.kind,
             given=self._given.get(peer, ""),
         )
 
@@ -259,6 +263,10 @@ class TcpPeerTransport:
         self.counts["refused"] += 1
         subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
         self.report.log_change(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
+
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Return False: this port serves no gRPC."""
+        return False
 
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its TLS or its certificate."""

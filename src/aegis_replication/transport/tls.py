@@ -213,6 +213,8 @@ class Credentials:
         context.verify_mode = verify_mode
         context.minimum_version = _VERSIONS[self.tls.version_min]
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+        # gRPC demands "h2". The port for HTTP has the same context as that for clients, so its protocol stands first.
+        context.set_alpn_protocols(["http/1.1", "h2"] if is_server else ["h2"])
         if is_server:
             context.num_tickets = 0  # a resumed session would not show its certificate again
         try:

@@ -210,6 +210,9 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
     def abort(self) -> None:
         self._socket.abort()
 
+    def set_protocol(self, protocol: Any) -> None:
+        self.protocol = protocol
+
     def is_closing(self) -> bool:
         return self._socket.is_closing()
 

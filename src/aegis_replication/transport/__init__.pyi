@@ -1,0 +1,11 @@
+from aegis_replication.transport.base import ClientHandler as ClientHandler
+from aegis_replication.transport.base import ClientPort as ClientPort
+from aegis_replication.transport.base import PeerHandler as PeerHandler
+from aegis_replication.transport.base import PeerTransport as PeerTransport
+from aegis_replication.transport.grpc.ports import GrpcClientPort as GrpcClientPort
+from aegis_replication.transport.grpc.ports import GrpcPeerTransport as GrpcPeerTransport
+from aegis_replication.transport.memory import MemoryNetwork as MemoryNetwork
+from aegis_replication.transport.memory import MemoryPeerTransport as MemoryPeerTransport
+from aegis_replication.transport.memory_clients import MemoryClientPort as MemoryClientPort
+from aegis_replication.transport.tcp_clients import TcpClientPort as TcpClientPort
+from aegis_replication.transport.tcp_peers import TcpPeerTransport as TcpPeerTransport

@@ -1,0 +1,193 @@
+"""The calling side of gRPC: one connection, one channel and one stream, which begin and end together."""
+
+import asyncio
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Callable
+from typing import Final
+
+import grpc
+
+from aegis_replication.transport.grpc.messages import METHOD, SERVICE
+from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_target
+from aegis_replication.transport.grpc.runtime import OPTIONS, start_grpc
+from aegis_replication.transport.grpc.stream import ENDED, StreamTransport
+from aegis_replication.transport.kinds import ONLY_TCP, Connect, OnlyTcp, P, StreamCut, closing_streams, is_http2_answer
+from aegis_replication.transport.reporting import quoted
+
+CLOSE_SECONDS: Final = 0.5  # for the other side to take the last bytes of a closed stream, and to end it
+
+_FRAME_HEAD_BYTES: Final = 9
+_CREDENTIALS: Final = struct.Struct("iII")  # process, user, group
+_CHANNEL_OPTIONS: Final = (
+    *OPTIONS,
+    ("grpc.enable_http_proxy", 0),  # whatever the environment says
+    ("grpc.enable_retries", 0),  # links and clients dial again, with their own pauses
+)
+
+_running: set[asyncio.Task[None]] = set()  # an event loop doesn't keep its tasks alive
+
+
+async def open_stream(connect: Connect, factory: Callable[[], P], address: str) -> P:
+    """Return a protocol of `factory` on a new stream, once the server that `connect` reaches has answered in HTTP/2.
+
+    Proxies choose their route by `address`. Raises OSError, OnlyTcp, and ConfigError after a fork.
+    """
+    start_grpc()
+    outside: _Outside = await connect(_Outside)
+    stream = _DialedStream(outside)
+    try:
+        await stream.open(address)
+    except BaseException:
+        stream.abort()
+        raise
+    protocol = factory()
+    stream.set_protocol(protocol)
+    protocol.connection_made(stream)
+    stream.is_decided.set()
+    return protocol
+
+
+class _Outside(Relay):
+    """The connection to the server, which keeps the first bytes that came."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._first = b""
+        self._has_answered = asyncio.Event()
+        self._error: Exception | None = None
+
+    def data_received(self, data: bytes) -> None:
+        """Pass `data` on to gRPC, unless the server is none of its kind: gRPC would complain on standard error."""
+        if not self._has_answered.is_set():
+            self._first = data = self._first + data
+            if len(data) < _FRAME_HEAD_BYTES:
+                return
+            self._has_answered.set()
+            if self._find_mismatch():
+                self.abort()
+                return
+        super().data_received(data)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Wait for no answer any more."""
+        super().connection_lost(error)
+        self._error = error
+        self._has_answered.set()
+
+    async def wait_for_answer(self) -> None:
+        """Wait for the server's first bytes. Raises OSError unless they are those of an HTTP/2 server."""
+        await self._has_answered.wait()
+        if error := self._find_mismatch():
+            raise error
+
+    def _find_mismatch(self) -> Exception | None:
+        """Return why the server's first bytes are no good; None if they are."""
+        if ONLY_TCP.encode() in self._first:
+            return OnlyTcp(ONLY_TCP)
+        if not self._first:
+            return self._error or ConnectionError("closed without an answer in HTTP/2, as by a program without gRPC")
+        if not is_http2_answer(self._first):
+            return ConnectionError(
+                f"the answer is not HTTP/2, which gRPC needs: it begins with {quoted(self._first, 16)}"
+            )
+        return None
+
+
+class _DialedStream(StreamTransport):
+    """A stream that this process has opened, and the channel and the connection that exist only for it."""
+
+    def __init__(self, outside: _Outside) -> None:
+        super().__init__(asyncio.Protocol(), outside.transport)
+        self.is_decided = asyncio.Event()  # the stream has its protocol, or gets none
+        self._outside = outside
+        self._was_reset = False  # the stream has broken on a connection that went on
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        self._deadline: asyncio.TimerHandle | None = None  # for the end, once the stream is closed
+
+    async def open(self, address: str) -> None:
+        """Begin the call, connect its channel with the server, and wait for the server's first bytes."""
+        target = new_target()
+        with bound_socket(target) as listener:
+            listener.listen()
+            self._task = asyncio.create_task(self._run(target, address), name=f"gRPC stream to {address}")
+            _running.add(self._task)
+            self._task.add_done_callback(_running.discard)
+            inside = await _accept_own(listener)
+        await self._loop.create_unix_connection(lambda: Relay(self._outside), sock=inside)
+        await self._outside.wait_for_answer()
+
+    def close(self) -> None:
+        """Send what waits, then end the stream; within CLOSE_SECONDS, whatever the other side does."""
+        super().close()
+        self.is_decided.set()
+        if self._deadline is None and self._task is not None and not self._task.done():
+            self._deadline = self._loop.call_later(CLOSE_SECONDS, self.abort)
+            closing = closing_streams.setdefault(self._loop, set())
+            closing.add(self._task)
+            self._task.add_done_callback(closing.discard)
+
+    def abort(self) -> None:
+        """End the stream and its connection at once. gRPC then finishes all that is under way."""
+        self._was_reset |= self.error is not None and not self._outside.transport.is_closing()
+        super().abort()
+        self._outside.abort()
+
+    async def _run(self, target: str, address: str) -> None:
+        """Make the call and carry its bytes. At its end tell the protocol, and close the channel."""
+        began = self._loop.time()
+        async with grpc.aio.insecure_channel(
+            target, (*_CHANNEL_OPTIONS, ("grpc.default_authority", address))
+        ) as channel:
+            call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
+            try:
+                await self.is_decided.wait()
+                await self.carry(call, call.write)
+                with contextlib.suppress(*ENDED):
+                    await call.wait_for_connection()
+                    await call.done_writing()
+                await self.wait_idle(CLOSE_SECONDS)
+            finally:
+                self.abort()
+                if self._deadline is not None:
+                    self._deadline.cancel()
+                self._protocol.connection_lost(self._explain(self._loop.time() - began))
+            await self._outside.ended.wait()
+
+    def _explain(self, seconds: float) -> Exception | None:
+        """Return why the stream has ended after `seconds`; None if the node or this side has closed it."""
+        error = self.error
+        if not isinstance(error, grpc.aio.AioRpcError):
+            return error
+        status = f"{error.code().name}: {quoted(error.details() or '', 120)}"
+        if not self.has_received:
+            return ConnectionError(f"no node took the gRPC call ({status}); a proxy must route /{SERVICE}/ to one")
+        if not self._was_reset:
+            return ConnectionError(
+                f"the gRPC stream broke after {seconds:.0f} s: the node died, or a proxy cuts long streams"
+            )
+        return StreamCut(
+            f"a proxy cut the gRPC stream after {seconds:.0f} s ({status}): if the node is running, switch off the "
+            f"proxy's time limits for /{SERVICE}/"
+        )
+
+
+async def _accept_own(listener: socket.socket) -> socket.socket:
+    """Return the first connection that this process makes to `listener`. Those of other processes are closed."""
+    loop, is_called = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, is_called.set)  # `sock_accept` may lose a connection when it is cancelled
+    try:
+        while True:
+            await is_called.wait()
+            is_called.clear()
+            with contextlib.suppress(BlockingIOError):
+                accepted, _ = listener.accept()
+                caller = accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+                if _CREDENTIALS.unpack(caller)[0] == os.getpid():
+                    return accepted
+                accepted.close()
+    finally:
+        loop.remove_reader(listener)

@@ -1,0 +1,73 @@
+"""A node's ports for peers and for clients over gRPC: those for TCP, each with a gRPC server behind it."""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from aegis_replication.ids import NodeId
+from aegis_replication.transport.accepted_client import AcceptedClient
+from aegis_replication.transport.accepted_peer import AcceptedPeer
+from aegis_replication.transport.base import ClientHandler, PeerHandler
+from aegis_replication.transport.grpc.server import DESCRIPTORS_EACH, GrpcServer
+from aegis_replication.transport.kinds import wait_streams_closed
+from aegis_replication.transport.tcp_clients import TcpClientPort
+from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from aegis_replication.wire import Hello
+
+
+class GrpcPeerTransport(TcpPeerTransport):
+    """Packets between nodes over gRPC. Keeps the contract `PeerTransport`, with the arguments of `TcpPeerTransport`.
+
+    With a peer that speaks only TCP it speaks TCP, so a cluster stays whole while it changes its transport.
+    """
+
+    kind = "both"
+
+    def __init__(self, own: Hello, peers: Mapping[NodeId, str], **options: Any) -> None:
+        super().__init__(own, peers, **options)
+        self.server = GrpcServer(lambda: AcceptedPeer(self))
+
+    async def start(self, handler: PeerHandler) -> None:
+        """Listen, and dial every peer until `stop`. Raises ConfigError when this node can't listen at its address."""
+        async with self.server.starting():
+            await super().start(handler)
+
+    async def stop(self) -> None:
+        """Close everything. The handler is told nothing more."""
+        await super().stop()
+        await self.server.stop()
+        await wait_streams_closed()
+
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Give a connection to the gRPC server, and return True."""
+        self.server.adopt(transport, first)
+        return True
+
+
+class GrpcClientPort(TcpClientPort):
+    """A node's port for clients over gRPC. Keeps the contract `ClientPort`, with the arguments of `TcpClientPort`.
+
+    Clients that speak TCP are served with `takes_tcp`, and otherwise told to use gRPC.
+    """
+
+    descriptors_each = DESCRIPTORS_EACH + 2  # the rest is for connections without a stream
+
+    def __init__(self, own: Hello, *, takes_tcp: bool = False, **options: Any) -> None:
+        super().__init__(own, **options)
+        self.kind = "both" if takes_tcp else "grpc"
+        self.server = GrpcServer(lambda: AcceptedClient(self))
+
+    async def start(self, handler: ClientHandler) -> None:
+        """Listen. Raises ConfigError when this node can't listen at its address."""
+        async with self.server.starting():
+            await super().start(handler)
+
+    async def stop(self) -> None:
+        """Stop listening, and close all connections."""
+        await super().stop()
+        await self.server.stop()
+
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Give a connection to the gRPC server, and return True."""
+        self.server.adopt(transport, first)
+        return True
