@@ -15,7 +15,11 @@ PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
 
 # By file that is written: which classes and functions have a blocking twin, and where they come from.
 FILES = {
-    "sync/operations.py": (("MembersClient", "client.members"), ("BackupClient", "client.backup")),
+    "sync/operations.py": (
+        ("MembersClient", "client.members"),
+        ("UsersClient", "client.users"),
+        ("BackupClient", "client.backup"),
+    ),
     "sync/client.py": (
         ("WriteBatch", "client.batch"),
         ("Transaction", "client.transactions"),
@@ -25,7 +29,7 @@ FILES = {
     "sync/local.py": (("Database", "local"), ("LocalCluster", "local"), ("open", "local"), ("restore", "local")),
 }
 SUBJECTS = {
-    "sync/operations.py": "Changes of members and backups, without `await`: parts of the blocking Client.",
+    "sync/operations.py": "Changes of members and users, and backups, without `await`: parts of the blocking Client.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
     "sync/local.py": "A database or a cluster inside a blocking program: open(), restore() and LocalCluster.",
 }
@@ -33,6 +37,7 @@ TWINS = {
     "WriteBatch": "aegis_replication.sync.client",
     "Transaction": "aegis_replication.sync.client",
     "MembersClient": "aegis_replication.sync.operations",
+    "UsersClient": "aegis_replication.sync.operations",
     "BackupClient": "aegis_replication.sync.operations",
     "Client": "aegis_replication.sync.client",
     "MachineProxy": "aegis_replication.sync.machines",
@@ -278,7 +283,7 @@ def docstring(node: Function | ast.ClassDef, depth: int) -> str:
 
 
 def for_blocking(annotation: str) -> str:
-    annotation = re.sub(r"\bAwaitable\[(\w+)\]", r"\1", annotation.strip("'"))
+    annotation = re.sub(r"\bAwaitable\[(\w+)\]", r"\1", re.sub(r"^'(.*)'$", r"\1", annotation))
     return annotation.replace("AsyncIterator", "Iterator")
 
 

@@ -67,6 +67,8 @@ _HOMES = {
     "OutcomeUnknown": "errors",
     "DeadlineExceeded": "errors",
     "DiskFull": "errors",
+    "Unauthenticated": "errors",
+    "PermissionDenied": "errors",
     "NodeFailed": "errors",
     "StorageError": "errors",
 }

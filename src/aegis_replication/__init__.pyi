@@ -44,8 +44,10 @@ from aegis_replication.errors import NotEverywhere as NotEverywhere
 from aegis_replication.errors import NotLeader as NotLeader
 from aegis_replication.errors import OutcomeUnknown as OutcomeUnknown
 from aegis_replication.errors import Overloaded as Overloaded
+from aegis_replication.errors import PermissionDenied as PermissionDenied
 from aegis_replication.errors import Retryable as Retryable
 from aegis_replication.errors import StorageError as StorageError
+from aegis_replication.errors import Unauthenticated as Unauthenticated
 from aegis_replication.errors import Unavailable as Unavailable
 from aegis_replication.hash import HashRing as HashRing
 from aegis_replication.hash import JumpHash as JumpHash

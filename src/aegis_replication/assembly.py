@@ -11,6 +11,8 @@ from random import Random
 from typing import Any, Protocol, TypeAlias
 
 from aegis_replication import wire
+from aegis_replication.access import digest_of
+from aegis_replication.client.tokens import read_token
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
@@ -64,6 +66,8 @@ async def make_node(config: NodeConfig) -> Node:
             raise ConfigError(founding_refusal)
     raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
     credentials = load_credentials(config.tls(), config.node_id)
+    rescue_file = config.node.rescue_token_file
+    rescue_digest = digest_of(read_token(rescue_file, "node.rescue_token_file").encode()) if rescue_file else b""
     with contextlib.ExitStack() as unless_made:
         # First for a new directory: a start that fails for a port leaves none behind.
         ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
@@ -92,6 +96,7 @@ async def make_node(config: NodeConfig) -> Node:
             listening_seconds=called_within(config.peer_listen),
             founding_refusal=founding_refusal,
             shards=shards,
+            rescue_digest=rescue_digest,
             shard_limits=value_limits,
         ),
         storage=storage,
@@ -197,6 +202,7 @@ def make_http_port(
     if isinstance(node.peer_transport, TcpPeerTransport):
         sources.append(partial(peer_figures, node.peer_transport))
     sources.extend([partial(client_figures, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
+    made.guard = lambda: node.guard if node.has_started else None
     made.pages = pages(node, metrics_page(sources))
     return made
 

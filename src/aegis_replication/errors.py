@@ -292,6 +292,14 @@ class Refused(AegisError):
     """The other side refused the connection and said why, such as another cluster's name, or a port for nodes only."""
 
 
+class Unauthenticated(Refused):
+    """The cluster has users, and this client has shown neither a valid token nor a user's certificate."""
+
+
+class PermissionDenied(AegisError):
+    """The client's user lacks the role that a call needs. The call had no effect."""
+
+
 # --- simulation -----------------------------------------------------------------------------------------------------
 
 

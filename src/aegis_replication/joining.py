@@ -7,7 +7,15 @@ from typing import Final
 
 from aegis_replication.admin import MemberList
 from aegis_replication.client.client import Client, TcpDialer
-from aegis_replication.errors import AegisError, ChangePending, IncompatibleVersion, Retryable, WrongIdentity
+from aegis_replication.client.tokens import Login
+from aegis_replication.errors import (
+    AegisError,
+    ChangePending,
+    IncompatibleVersion,
+    Retryable,
+    Unauthenticated,
+    WrongIdentity,
+)
 from aegis_replication.node import Node
 from aegis_replication.shard.catalog import CATALOG_VOTERS
 from aegis_replication.transport.kinds import TransportKind, dialed_by
@@ -19,14 +27,23 @@ ATTEMPT_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
 
+_NEEDS_ADMIN: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
+
 
 async def join(
-    node: Node, addresses: Sequence[str], *, as_voter: bool = True, tls: Tls | None = None, kind: TransportKind = "tcp"
+    node: Node,
+    addresses: Sequence[str],
+    *,
+    as_voter: bool = True,
+    tls: Tls | None = None,
+    kind: TransportKind = "tcp",
+    login: Login | None = None,
 ) -> None:
     """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
 
     The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
     catalog has enough voters. A node that was removed waits until an operator adds it again.
+    A cluster with users asks for the node's certificate or an admin's `login`.
 
     Raises IncompatibleVersion if the cluster writes a newer format, and WrongIdentity if the node's directory holds a
     cluster of its own: waiting helps in neither case. Other errors are logged once, and the node asks again: the
@@ -51,7 +68,7 @@ async def join(
         pause = PAUSE_SECONDS
         try:
             dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))
-            async with Client(dialer, addresses) as database:
+            async with Client(dialer, addresses, login=login) as database:
                 members = await database.members(timeout=ATTEMPT_SECONDS)
                 _check_format(node, members)
                 await database.add_node(
@@ -69,7 +86,8 @@ async def join(
                 pause = REFUSED_PAUSE_SECONDS
             if str(error) != said:
                 said = str(error)
-                log.warning("node=%s: not a member yet, asking again: %s", node.id, error)
+                why = _NEEDS_ADMIN if isinstance(error, Unauthenticated) else error
+                log.warning("node=%s: not a member yet, asking again: %s", node.id, why)
         await _wait_member(node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
 

@@ -17,6 +17,7 @@ from aegis_replication.client.arguments import TIMEOUT_SECONDS
 from aegis_replication.client.calls import why_leaderless
 from aegis_replication.client.client import Client, TcpDialer
 from aegis_replication.client.local_ports import LocalDialer
+from aegis_replication.client.tokens import Login
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.embedded import Addresses, EmbeddedNode, LocalPorts, raise_failure
@@ -56,6 +57,7 @@ def open(
     own_thread: bool = False,
     transport: TransportKind = "tcp",
     tls: Tls | None = None,
+    token: str = "",
     insecure: bool = False,
     joins: bool = False,
     shards: int | Sharding | None = None,
@@ -84,6 +86,8 @@ def open(
       needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
+    * `token`: make the calls as this user. Without it they are an admin's; then, in a cluster with users, only `tls`
+      admits them at the nodes of other programs.
     * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
     * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
@@ -131,7 +135,7 @@ def open(
         joins=joins,
         shards=shard_arguments(shards, host, zone),
     )
-    return Database(member, own_thread=own_thread, timeout=timeout)
+    return Database(member, own_thread=own_thread, timeout=timeout, token=token)
 
 
 async def restore(
@@ -174,12 +178,16 @@ class Database(Client):
     NodeFailed at once, and so does the end of `async with`.
     """
 
-    def __init__(self, member: EmbeddedNode, *, own_thread: bool = False, timeout: float = TIMEOUT_SECONDS) -> None:
+    def __init__(
+        self, member: EmbeddedNode, *, own_thread: bool = False, timeout: float = TIMEOUT_SECONDS, token: str = ""
+    ) -> None:
         raft = member.raft
         endpoints = [member.id] if raft.addresses else [member.id, *raft.peers]
+        login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
         super().__init__(
             LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials, kind=dialed_by(member.kind))),
             endpoints,
+            login=login,
             timeout=timeout,
         )
         self._refuse(_not_started)
@@ -399,14 +407,23 @@ class LocalCluster:
 
     # --- its parts ---
 
-    def client(self, *, timeout: float | None = None) -> Client:
-        """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier."""
+    def client(self, *, timeout: float | None = None, token: str = "") -> Client:
+        """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier.
+
+        With `token` it acts as that user; without one it may do everything.
+        """
 
         async def forget() -> None:
             del self._clients[client]
 
         seconds = self.timeout if timeout is None else timeout
-        client = Client(LocalDialer(self._local_ports), self._members, timeout=seconds, on_close=forget)
+        client = Client(
+            LocalDialer(self._local_ports),
+            self._members,
+            timeout=seconds,
+            login=Login(token, insecure=True),
+            on_close=forget,
+        )
         self._clients[client] = None
         return client
 

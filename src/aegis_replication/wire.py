@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from aegis_replication.consensus.introduction import Introduction
+from aegis_replication.consensus.introduction import CHECKS_ACCESS, Introduction
 from aegis_replication.consensus.messages import (
     COMPARES_STATES,
     AppendEntries,
@@ -51,12 +51,15 @@ ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the o
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
 COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP, ROUTES, MANAGE = range(16, 25)
-REQUEST_KINDS: Final = frozenset((COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE))  # ports answer a PING
+LOGIN, ACCESS = range(27, 29)
+REQUEST_KINDS: Final = frozenset((COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS))
+"""The requests that reach a node. Its ports answer a PING themselves."""
+
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 HELLO: Final = 255
 
-FEATURES: Final = COMPARES_STATES
+FEATURES: Final = COMPARES_STATES | CHECKS_ACCESS
 """The bits that this program sets in `Hello.features`."""
 
 
@@ -389,7 +392,9 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     DISK_FULL,  # text; the leader's disk has no room for more: had no effect
     LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
     MOVED,  # [the shard, if this node knows it]; the shard isn't here, or has another generation: had no effect
-) = range(14)
+    UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect
+    DENIED,  # [text, how the user's sessions must begin or b""]; the user may not do this: had no effect
+) = range(16)
 
 
 class Request(NamedTuple):

@@ -22,6 +22,8 @@ class Request(msgspec.Struct, frozen=True):
     has_body: bool = False
     is_encrypted: bool = False
     certified: Certified | None = None  # by the caller's certificate
+    address: str = "?"  # of the caller
+    token_digest: bytes = b""  # of the token in the header Authorization
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 import h11
 import msgspec
 
+from aegis_replication.access import digest_of
 from aegis_replication.admin_http.answer import Answer, Request, error
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, remote_address
@@ -144,6 +145,7 @@ class HttpConnection:
         if "://" in target:  # a whole address, as proxies are asked for
             target = "/" + target.partition("://")[2].partition("/")[2]
         path, _, query = target.partition("?")
+        scheme, _, token = headers.get(b"authorization", "").partition(" ")
         return Request(
             event.method.decode("latin-1"),
             path,
@@ -153,6 +155,8 @@ class HttpConnection:
             has_body,
             is_encrypted(self._writer.transport),
             certified_of(self._writer.transport),
+            self.remote,
+            digest_of(token.strip().encode()) if scheme.lower() == "bearer" else b"",
         )
 
     def _explain(self, malformed: h11.RemoteProtocolError) -> Answer:

@@ -3,14 +3,16 @@
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
 
 from aegis_replication.admin_http.answer import Answer, Page, Request, error
 from aegis_replication.admin_http.connection import HttpConnection, HttpLimits
 from aegis_replication.forks import in_children
 from aegis_replication.ids import NodeId
+from aegis_replication.security.rights import Rights
 from aegis_replication.transport.addresses import Address, is_loopback, parse_address
+from aegis_replication.transport.base import Origin
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import close_copy
@@ -22,7 +24,18 @@ log = logging.getLogger("aegis.node")
 
 _NO_PAGES: Final[Mapping[str, Page]] = {}
 _LIMITS: Final = HttpLimits()
+_NO_USER: Final = error(401, "show a user's token or certificate", ("WWW-Authenticate", "Bearer"))
 _PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
+
+
+class PageGuard(Protocol):
+    """A node's guard, as far as its pages are concerned."""
+
+    def identify(self, origin: Origin, digest: bytes) -> Rights | None:
+        """Return the rights of a caller whose token has `digest`; None for a stranger."""
+
+    def note_stranger(self, origin: Origin, digest: bytes) -> float:
+        """Count and log the request of a stranger, and return the seconds until it is refused."""
 
 
 class HttpPort:
@@ -46,6 +59,7 @@ class HttpPort:
         self.node, self.pages, self.limits = node, pages, limits
         self._setting = setting
         self.credentials = credentials
+        self.guard: Callable[[], PageGuard | None] = lambda: None  # None until there is a node to tell about
         self.address = listen  # where it really listens, once started
         self.connections: set[HttpConnection] = set()
         self.requests: Counter[tuple[str, int]] = Counter()  # by path ("other" if there is no such page) and status
@@ -118,19 +132,24 @@ class HttpPort:
         """Return the answer to a request. Each is made in a turn of the event loop of its own."""
         async with self._turn:
             await asyncio.sleep(0)
-            answer = self._answer(request)
+            guard, origin = self.guard(), Origin(request.address, request.certified)
+            is_admitted = guard is None or guard.identify(origin, request.token_digest) is not None
+            answer = self._answer(request, is_admitted)
+        if guard is not None and answer is _NO_USER:
+            await asyncio.sleep(guard.note_stranger(origin, request.token_digest))
         self.requests[request.path if request.path in self.pages else "other", answer.status] += 1
         return answer
 
-    def _answer(self, request: Request) -> Answer:
-        """Return as much of the answer as the caller may see. Probes without a certificate get the status alone."""
+    def _answer(self, request: Request, is_admitted: bool) -> Answer:
+        """Return as much of the answer as the caller may see. Strangers' probes get the status alone."""
         if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
             if not request.is_encrypted:
                 return error(400, "this port requires TLS: use https://")
             if request.path not in _PROBES:
                 return error(403, "this page requires a certificate: show one that `aegis cert client` has made")
-            return Answer(self._find_page(request).status, b"{}\n")
-        return self._find_page(request)
+        elif is_admitted:
+            return self._find_page(request)
+        return Answer(self._find_page(request).status, b"{}\n") if request.path in _PROBES else _NO_USER
 
     def _find_page(self, request: Request) -> Answer:
         """Return the page that is asked for, or why there is none."""

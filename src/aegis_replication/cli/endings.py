@@ -10,8 +10,10 @@ from aegis_replication.errors import (
     InvalidArgument,
     NotEverywhere,
     OutcomeUnknown,
+    PermissionDenied,
     Retryable,
     SessionExpired,
+    Unauthenticated,
     UnknownMember,
 )
 
@@ -23,6 +25,7 @@ NOT_FOUND: Final = 4
 CONFLICT: Final = 5
 OUTCOME_UNKNOWN: Final = 6
 UNHEALTHY: Final = 7
+NOT_ALLOWED: Final = 8
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
 """What a shell reports of a program that SIGPIPE ended."""
@@ -50,6 +53,8 @@ _CODES: Final = (
     (Conflict, CONFLICT),
     (UnknownMember, NOT_FOUND),
     (ChangeRefused, CONFLICT),
+    (Unauthenticated, NOT_ALLOWED),
+    (PermissionDenied, NOT_ALLOWED),
     (Unhealthy, UNHEALTHY),
     (UnderWay, OUTCOME_UNKNOWN),
     (OutcomeUnknown, OUTCOME_UNKNOWN),

@@ -28,7 +28,7 @@ Examples:
 
 --help after a command shows its examples, --debug where an error comes from.
 Exit codes: 0 ok, 1 error, 2 usage, 3 unavailable, 4 not found, 5 conflict,
-6 outcome unknown, 7 unhealthy, 130 interrupted."""
+6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."""
 
 TOO_MANY_FILES = "this process may not open more files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
 
@@ -41,6 +41,7 @@ _COMMANDS = {
     "cluster": ("cluster:app", "Let another node lead; reads by lease; recover from a lost majority."),
     "shard": ("shard:app", "Where shards and keys are; move and balance replicas."),
     "tx": ("tx:app", "Transactions over shards that hold locks; settle one."),
+    "auth": ("auth:app", "Users, their tokens and their roles."),
     "kv": ("kv:app", "Read and write keys."),
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),

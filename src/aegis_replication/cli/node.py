@@ -15,6 +15,7 @@ from aegis_replication.assembly import AdminPort, credentials_of, make_http_port
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
+from aegis_replication.client.tokens import Login, read_token
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.remembered import load_node_config, remember_address
 from aegis_replication.errors import ConfigError
@@ -91,6 +92,8 @@ def start(
     tls_key: str | None = None,
     tls_ca: str | None = None,
     tls_client_cert: Literal["require", "optional"] | None = None,
+    join_token_file: str | None = None,
+    rescue_token_file: str | None = None,
     insecure: Annotated[bool | None, Parameter(negative=())] = None,
     log_level: LogLevel | None = None,
     log_format: LogFormat | None = None,
@@ -148,6 +151,10 @@ def start(
         The trusted authorities; else ca.crt beside --tls-cert.
     tls_client_cert
         Whether clients must show a certificate; optional is for clusters whose users have tokens.
+    join_token_file
+        With --join and no certificate, if the cluster has users: a file with an admin's token.
+    rescue_token_file
+        When all admins' tokens are lost: a file with a new token, which this node takes for an admin's.
     insecure
         Allow other than loopback addresses although TLS isn't required.
     log_level
@@ -186,6 +193,8 @@ def start(
             "node.tls_key": tls_key,
             "node.tls_ca": tls_ca,
             "node.tls_client_cert": tls_client_cert,
+            "node.join_token_file": join_token_file,
+            "node.rescue_token_file": rescue_token_file,
             "node.insecure": insecure,
         },
     )
@@ -205,6 +214,8 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     tell = _teller(settings, lines)
     for note in settings.notes():
         tell("", note, level=logging.WARNING)
+    token_file = settings.node.join_token_file
+    join_token = token_file and read_token(token_file, "node.join_token_file")
     stopped = asyncio.ensure_future(stop.wait())
     making = asyncio.ensure_future(make_node(settings))
     if not await _is_done_before(stopped, making):
@@ -231,7 +242,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         f"of cluster {settings.cluster.name} is ready: {ports}, "
         f"data {settings.node.data}, loop {type(loop).__module__.partition('.')[0]}",
     )
-    joining = asyncio.ensure_future(_join(node, settings))
+    joining = asyncio.ensure_future(_join(node, settings, join_token))
     failed = asyncio.ensure_future(node.wait_failed())
     await asyncio.wait({failed, stopped, joining}, return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
@@ -276,7 +287,7 @@ async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[
     return False
 
 
-async def _join(node: Node, settings: NodeConfig) -> None:
+async def _join(node: Node, settings: NodeConfig, token: str) -> None:
     """Become a member if `--join` is given. Raises only an error that waiting can't mend."""
     if settings.cluster.join:
         await join_cluster(
@@ -285,6 +296,7 @@ async def _join(node: Node, settings: NodeConfig) -> None:
             as_voter=not settings.node.learner,
             tls=settings.tls(),
             kind=settings.transport.kind,
+            login=Login(token, settings.tls(), insecure=settings.node.insecure),
         )
     await asyncio.Event().wait()
 

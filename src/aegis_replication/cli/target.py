@@ -1,6 +1,7 @@
 """The options that say which cluster a command talks to."""
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -8,6 +9,7 @@ from cyclopts import Parameter
 from aegis_replication.cli.options import COMMON
 from aegis_replication.client.client import Client, connect
 from aegis_replication.client.endpoints import parse_endpoints
+from aegis_replication.client.tokens import find_token
 from aegis_replication.demo.control import with_other_demo_nodes
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
@@ -41,6 +43,17 @@ class Target:
     tls_ca: Annotated[str, Parameter(env_var="AEGIS_TLS_CA", show_default=False)] = ""
     """Connect with TLS and trust these authorities; else ca.crt beside --tls-cert."""
 
+    token_file: Annotated[str, Parameter(env_var="AEGIS_TOKEN_FILE", show_default=False)] = ""
+    """A file with a user's token; else the variable AEGIS_TOKEN may hold one."""
+
+    insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False
+    """Send the token to other machines without TLS."""
+
+    @cached_property
+    def token(self) -> str:
+        """The user's token; "" if none is given. The file is read once, so it may be a pipe."""
+        return find_token(self.token_file)
+
     def tls(self) -> Tls | None:
         """Return the TLS settings; None for plain connections."""
         files = (self.tls_cert, self.tls_key, self.tls_ca)
@@ -62,7 +75,14 @@ class Target:
 
     def connect(self) -> Client:
         """Return a client of that cluster."""
-        return connect(self.url(",".join(self.addresses())), cluster=self.cluster, timeout=self.timeout, tls=self.tls())
+        return connect(
+            self.url(",".join(self.addresses())),
+            cluster=self.cluster,
+            timeout=self.timeout,
+            tls=self.tls(),
+            token=self.token,
+            insecure=self.insecure,
+        )
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

@@ -22,16 +22,20 @@ from aegis_replication.errors import (
     NotAnInteger,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
     ProtocolError,
+    Unauthenticated,
     Unavailable,
 )
 from aegis_replication.ids import NodeId
 from aegis_replication.management import Describe
-from aegis_replication.state_machine.commands import encode_command
+from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]
 """Makes the error that every call raises while a client can't be used. Each call gets one of its own."""
+
+LIST_USERS: Final = "list users"  # the only ACCESS call that changes nothing
 
 OPEN_SESSION: Final = "open session"
 """What the call asks that opens a session. It is never sent again once it may have arrived: a copy that came late would
@@ -126,6 +130,8 @@ class Call:
     @property
     def is_changing(self) -> bool:
         """Whether the call may have had an effect although no answer came."""
+        if self.kind == wire.ACCESS:
+            return self.asked is not LIST_USERS
         if self.kind == wire.MANAGE:
             return not (isinstance(self.asked, Describe) or getattr(self.asked, "is_dry_run", False))
         return self.kind in (wire.COMMAND, wire.ADMIN) and self.sender is not None
@@ -142,6 +148,14 @@ class Declined(Unavailable):
     def __init__(self, link: Link, status: int, body: bytes) -> None:
         super().__init__(f"{link.address}: {reply_text(body)}")
         self.link, self.status, self.body = link, status, body
+
+
+class ForeignSession(PermissionDenied):
+    """A session can't be opened because it doesn't begin with `prefix`, as those of the client's user must."""
+
+    def __init__(self, text: str, prefix: bytes) -> None:
+        super().__init__(text)
+        self.prefix = prefix
 
 
 def describe(asked: Any) -> str:
@@ -185,9 +199,17 @@ def _too_large(detail: Any) -> AegisError:
     return LimitExceeded(str(what), int(size), int(limit), str(unit))
 
 
+def _denied(detail: Any) -> AegisError:
+    """Return the error for a DENIED reply."""
+    text, prefix = msgspec.convert(detail, tuple[str, bytes])
+    return ForeignSession(text, prefix) if 0 < len(prefix) < SESSION_BYTES else PermissionDenied(text)
+
+
 _ERRORS: dict[int, Callable[[Any], AegisError]] = {
     wire.INVALID: lambda detail: InvalidCommand(str(detail)),
     wire.FAILED: _failed,
+    wire.UNAUTHENTICATED: lambda detail: Unauthenticated(str(detail)),
+    wire.DENIED: _denied,
     wire.CHANGE_REFUSED: lambda detail: refusal(str(detail[0]), str(detail[1])),
     wire.LIMIT_EXCEEDED: _too_large,
     wire.NOT_AN_INTEGER: lambda detail: NotAnInteger(str(detail)),
@@ -227,7 +249,7 @@ def unanswered(call: Call, why: str) -> AegisError:
     return Unavailable(f"{call.what}: {why}; {trouble}")
 
 
-UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED)
+UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)
 """Refusals of a command before it was logged: they don't tell whether an earlier attempt was applied elsewhere."""
 
 

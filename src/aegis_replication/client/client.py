@@ -32,12 +32,13 @@ from aegis_replication.client.levels import Reading, check_writing, reading_of
 from aegis_replication.client.links import Dialer
 from aegis_replication.client.locators import HomeLocator, ShardLocator
 from aegis_replication.client.machines import MachineProxy, marked
-from aegis_replication.client.members import MembersClient
 from aegis_replication.client.replicas import Replicas
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.client.shards import Shards
+from aegis_replication.client.tokens import Login, LoginDialer
 from aegis_replication.client.transactions import Transaction
 from aegis_replication.client.unsettled import UnsettledTransactions
+from aegis_replication.client.users import UsersClient
 from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.management import ManagementRequest, ShardOverview, decode_overview, encode_management
@@ -92,7 +93,15 @@ class NodeStatus(msgspec.Struct, frozen=True):
         return group.get("role", "unreachable")
 
 
-def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS, tls: Tls | None = None) -> "Client":
+def connect(
+    addresses: str,
+    *,
+    cluster: str = "",
+    timeout: float = TIMEOUT_SECONDS,
+    tls: Tls | None = None,
+    token: str = "",
+    insecure: bool = False,
+) -> "Client":
     """Return a client of the cluster whose nodes listen at `addresses`, such as "aegis://n1:7480,n2:7480".
 
         async with aegis.connect("aegis://n1:7480,n2:7480") as db:
@@ -104,11 +113,14 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.
     * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it connections are plain.
+    * `token`: a user's token, for a cluster that has users. It goes before the name in a certificate.
+    * `insecure=True`: send the token to other machines although TLS isn't required.
 
     Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
     """
     endpoints = parse_endpoints(addresses)
-    return Client(TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses)), endpoints, timeout=timeout)
+    dialer = TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses))
+    return Client(dialer, endpoints, timeout=timeout, login=Login(token, tls, insecure=insecure))
 
 
 class TcpDialer:
@@ -134,7 +146,7 @@ class TcpDialer:
         )
 
 
-class Client(MembersClient, BackupClient):
+class Client(UsersClient, BackupClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of tasks of one event loop may use it at a time.
@@ -160,6 +172,7 @@ class Client(MembersClient, BackupClient):
       `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
     * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
+    * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
     """
 
     def __init__(
@@ -168,12 +181,16 @@ class Client(MembersClient, BackupClient):
         endpoints: Iterable[str],
         *,
         timeout: float = TIMEOUT_SECONDS,
+        login: Login | None = None,
         random: Random | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._random = random or Random()
+        self._login = login or Login()
+        dialer = LoginDialer(dialer, self._login)
         self._exchange = Exchange(dialer, endpoints)
         self._replicas = Replicas(dialer, self._random)
+        self._all_links = self._exchange.links, self._replicas.links
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
         super().__init__(self._home.router, timeout=timeout)

@@ -26,7 +26,15 @@ from aegis_replication.client.calls import (
 )
 from aegis_replication.client.endpoints import ENDPOINTS_MAX
 from aegis_replication.client.links import Dialer, Link, Links, ignore_error
-from aegis_replication.errors import InvalidArgument, LimitExceeded, OutcomeUnknown, Overloaded, Unavailable
+from aegis_replication.consensus.introduction import CHECKS_ACCESS
+from aegis_replication.errors import (
+    ChangeRefused,
+    InvalidArgument,
+    LimitExceeded,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
 from aegis_replication.forks import belongs_to_parent, in_children
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.transport.addresses import is_unreachable
@@ -54,6 +62,7 @@ class Exchange:
         self.senders: list[Sender] = []  # told when a connection is lost
         self.calls: dict[int, Call] = {}  # all that have not ended, by number, the oldest first
         self.consistency_level = ""  # of calls that name none, as the nodes are configured; "" until one has said it
+        self.session_prefix = b""  # with which the sessions of this client's user begin, once a node has said it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
         self._has_loop = False
@@ -108,6 +117,9 @@ class Exchange:
             return
         if call.is_unsure and call.asked is OPEN_SESSION:
             self.fail(call, unanswered(call, "its answer was lost"))
+            return
+        if call.kind == wire.ACCESS and not (hello := link.connection.hello).features & CHECKS_ACCESS:
+            self.fail(call, ChangeRefused(f"{hello.node} runs a program that knows no users: upgrade it first"))
             return
         call.link = link
         sender = call.sender

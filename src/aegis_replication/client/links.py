@@ -87,6 +87,10 @@ class Links:
         self._links[address] = link
         return link
 
+    def all(self) -> list[Link]:
+        """Return the links that are in use."""
+        return [*self._links.values()]
+
     def addresses(self) -> dict[NodeId, str]:
         """Return the address of each node's oldest link."""
         return {link.connection.hello.node: address for address, link in reversed(self._links.items())}

@@ -36,7 +36,7 @@ class Replicas:
 
     def __init__(self, dialer: Dialer, random: Random) -> None:
         self._random = random
-        self._links = Links(dialer, self._on_replies, self._on_lost)
+        self.links = Links(dialer, self._on_replies, self._on_lost)
         self._waiting: dict[int, tuple[Link, asyncio.Future[Answer]]] = {}  # by request number
         self._next_number = 1
         self._chosen: dict[GroupId, str] = {}  # the address that is asked, drawn at the group's first read
@@ -74,7 +74,7 @@ class Replicas:
                 raise Unavailable("this client is closed: make a new one")
             address = self._choose(locator) if at is None else at
             try:
-                link = await self._links.get(address, min(left, CONNECT_SECONDS))
+                link = await self.links.get(address, min(left, CONNECT_SECONDS))
                 was_sent = True
                 seconds = min(deadline - loop.time(), ANSWER_SECONDS)
                 status, answer = await self._ask(link, locator.group, body, seconds)
@@ -134,7 +134,7 @@ class Replicas:
 
     def _on_lost(self, link: Link, reason: str) -> None:
         """Fail the reads that wait for an answer by a connection that has ended."""
-        self._links.forget(link)
+        self.links.forget(link)
         for asked, future in self._waiting.values():
             if asked is link and not future.done():
                 future.set_exception(Unavailable(reason))
@@ -145,4 +145,4 @@ class Replicas:
         for _, future in self._waiting.values():
             if not future.done():
                 future.set_exception(Unavailable("the client was closed"))
-        await self._links.close()
+        await self.links.close()

@@ -10,7 +10,7 @@ from typing import Any, Self
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.client.calls import OPEN_SESSION, Call
+from aegis_replication.client.calls import OPEN_SESSION, Call, ForeignSession
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.locators import Locator
 from aegis_replication.client.router import Router
@@ -100,7 +100,8 @@ class Writer:
         """Make a new session known to the cluster, by a command like any other; queued writes wait for it."""
         if self._opening is not None:
             return
-        session = Session(secrets.token_bytes(SESSION_BYTES))
+        prefix = self._exchange.session_prefix
+        session = Session(prefix + secrets.token_bytes(SESSION_BYTES - len(prefix)))
         session.on_expired = self._on_session_expired
         seconds = self._queue[0].deadline - self._exchange.loop.time()
         self._opening = call = self.router.new_call(
@@ -117,6 +118,8 @@ class Writer:
             self._session = session
         except (Unavailable, OutcomeUnknown):
             pass  # it timed out or its answer was lost: writes that still wait try again, under another name
+        except ForeignSession as error:
+            self._exchange.session_prefix = error.prefix
         except Exception as error:
             queue, self._queue = self._queue, deque()
             for call in queue:
@@ -162,6 +165,8 @@ class Reservation:
 
     async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
         """Wait for room in an open session, and return that session and the sequence. Errors name the call `name`."""
+        if not self._writer._session.id.startswith(self._writer._exchange.session_prefix):
+            self._writer._session.expire()  # no shard would prepare a transaction that is named after it
         await self._writer.write(self, timeout, name).future
         assert self.place is not None, f"{name} was given no sequence"
         return self.place[0].id, self.place[1]

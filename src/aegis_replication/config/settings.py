@@ -101,6 +101,8 @@ class NodeSection(_Section, frozen=True):
         Literal["require", "optional"], _about("whether clients must show a certificate; optional is for tokens")
     ] = "require"
     tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the oldest version of TLS that is spoken")] = "1.3"
+    join_token_file: Annotated[str, _about("holds an admin's token, to join a cluster with users without TLS")] = ""
+    rescue_token_file: Annotated[str, _about("holds a token that counts as an admin's, when all others are lost")] = ""
     insecure: Annotated[bool, _about("allow other than loopback addresses although TLS isn't required")] = False
 
 
@@ -316,6 +318,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         lines = []
         if not self.shard_settings().given and "replication.replication_factor" in self.origins:
             lines.append("no effect: replication.replication_factor counts only beside [sharding], for a new cluster")
+        if self.node.rescue_token_file:
+            lines.append("node.rescue_token_file: its token may do everything; leave it out once an admin has a token")
         if (tls := self.tls()) and tls.mode == "prefer":
             lines.append("node.tls = prefer: plain connections are taken too; say require once nobody needs them")
         elif tls and tls.client_cert == "optional":

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.consensus.introduction import Cause, Introduction, PeerRefusal
+from aegis_replication.consensus.introduction import CHECKS_ACCESS, Cause, Introduction, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.ids import LogIndex, NodeId, Term
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
@@ -25,6 +25,12 @@ class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
 INTERVENTIONS_KEPT = 8
 """How many interventions a configuration remembers: the latest ones."""
 
+_WITH_ACCESS = 100
+"""Added to the format in the bytes of a configuration with access rules.
+
+A program that doesn't know them would skip the field and admit everybody. It stops at a format that it doesn't know.
+"""
+
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
     """The members of a group. On the wire and disk an array: later fields go to the end, with a default."""
@@ -42,6 +48,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     format: int = FORMAT_LOWEST  # of the frames that a leader writes behind this entry; only rises
     origin: int = 0  # the first leader's directory: clusters that were begun apart differ in it, whatever their names
     placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
+    access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -59,8 +66,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         """The payload of a CONFIGURATION entry; equal configurations give equal bytes on every node."""
+        if self.access:
+            return _ENCODER.encode(msgspec.structs.replace(self, format=self.format + _WITH_ACCESS))
         # Founders of two versions must make the same first entry, so groups that aren't shards leave `placement` out.
-        return _ENCODER.encode(self if self.placement else msgspec.structs.astuple(self)[:-1])
+        return _ENCODER.encode(msgspec.structs.astuple(self)[: -1 if self.placement else -2])
 
 
 def make_configuration(
@@ -76,6 +85,7 @@ def make_configuration(
     interventions: Iterable[Intervention] = (),
     format: int = FORMAT_LOWEST,
     origin: int = 0,
+    access: bytes = b"",
 ) -> Configuration:
     """Make a configuration in canonical order, so that every node which is given the same members makes equal bytes."""
     return Configuration(
@@ -90,6 +100,7 @@ def make_configuration(
         tuple(interventions)[-INTERVENTIONS_KEPT:],
         format,
         origin,
+        access=access,
     )
 
 
@@ -97,6 +108,8 @@ def decode_configuration(payload: bytes | memoryview) -> Configuration:
     """Return the configuration in an entry's payload or a snapshot's head. Raises ProtocolError when it is none."""
     try:
         configuration: Configuration = _DECODER.decode(payload)
+        if configuration.access:
+            return msgspec.structs.replace(configuration, format=configuration.format - _WITH_ACCESS)
         return configuration
     except UNDECODABLE as error:
         raise ProtocolError(f"malformed configuration: {error}") from None
@@ -185,6 +198,10 @@ class ConfigurationStack:
                 Cause.FORMAT,
                 f"{node} knows formats up to {introduction.format_highest}, this group writes format "
                 f"{self.current.format}: start {node} with a program that knows it, and without a lower format_highest",
+            )
+        if self.current.access and not introduction.features & CHECKS_ACCESS:
+            return PeerRefusal(
+                Cause.FORMAT, f"this cluster has users, and the program of {node} would admit everybody: upgrade it"
             )
         if introduction.configuration > self.newest:
             return None

@@ -1,10 +1,14 @@
 """What a node says of itself when it connects, and why another node may refuse it."""
 
 from enum import Enum, auto
+from typing import Final
 
 import msgspec
 
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
+
+CHECKS_ACCESS: Final = 1 << 5
+"""The bit of Introduction.features that says: enforces access rules, and knows the requests LOGIN and ACCESS."""
 
 
 class Introduction(msgspec.Struct, frozen=True, gc=False):

@@ -4,6 +4,7 @@
 log, `contact`, which knows that this node still leads, `membership` and `handover`.
 """
 
+from collections.abc import Callable
 from typing import ClassVar
 
 import msgspec
@@ -137,6 +138,16 @@ class Leader(Role):
         if configuration.lease_ms == lease_ms:
             return None
         return self._append(msgspec.structs.replace(configuration, lease_ms=lease_ms))
+
+    def change_access(self, change: Callable[[bytes], bytes]) -> None:
+        """Append a configuration with the access rules that `change` makes of the present ones, if they differ."""
+        self._check_change()
+        configuration = self.state.configuration
+        access = change(configuration.access)
+        if access != configuration.access:
+            if not configuration.access:
+                self.membership.check_enforce_access()
+            self._append(msgspec.structs.replace(configuration, access=access))
 
     def _check_change(self) -> None:
         """Raise ChangePending while no configuration may be appended."""

@@ -11,10 +11,11 @@ from aegis_replication.consensus.changes import (
     raise_format,
 )
 from aegis_replication.consensus.configuration import Configuration
+from aegis_replication.consensus.introduction import CHECKS_ACCESS
 from aegis_replication.consensus.progress import Progress
 from aegis_replication.consensus.quorum import is_supported
 from aegis_replication.consensus.replica_state import ReplicaState
-from aegis_replication.errors import ChangePending, LearnerLags, WouldLoseQuorum
+from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, WouldLoseQuorum
 from aegis_replication.ids import LogIndex, NodeId
 
 
@@ -76,6 +77,15 @@ class Membership:
         self._check_quorum(wanted)
         self._check_pace(now, wanted)
         return wanted
+
+    def check_enforce_access(self) -> None:
+        """Raise ChangeRefused unless every member says that it enforces access rules. One that is away may not."""
+        for node in sorted(self._state.configuration.members):
+            told = self._state.introductions.get(node)
+            if told is None:
+                raise ChangeRefused(f"{node} isn't connected, and must learn of the first user: start or remove it")
+            if not told.features & CHECKS_ACCESS:
+                raise ChangeRefused(f"{node} runs a program that knows no users: upgrade it first")
 
     def next_step(self) -> Configuration | None:
         """Return the configuration that is due by itself; None when there is none, or none may begin yet.

@@ -4,6 +4,7 @@ Nothing here reads a clock, a socket or a file. The host calls `tick`, `step`, `
 `Output`; what promises something about this node's disk is in a later output, once `on_persisted` was called.
 """
 
+from collections.abc import Callable
 from random import Random
 
 from aegis_replication.consensus import compaction, voting
@@ -167,6 +168,10 @@ class Raft(ReplicaView):
     def set_lease(self, lease_ms: int) -> Entry | None:
         """Have a lease of `lease_ms` (0: none) from now on; None when it is so. Raises NotLeader, ChangePending."""
         return self._leader_role().set_lease(lease_ms)
+
+    def change_access(self, change: Callable[[bytes], bytes]) -> None:
+        """Replace the access rules by what `change` makes of them. Raises NotLeader, ChangePending, ChangeRefused."""
+        self._leader_role().change_access(change)
 
     def transfer(self, target: NodeId | None = None) -> None:
         """Hand leadership over to `target`, or to the best there is; it is done when this replica no longer leads.

@@ -264,6 +264,15 @@ class Reads:
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
         return [caller for queries in lists for caller, _ in queries]
 
+    def drop_all(self) -> list[Caller]:
+        """Forget all reads, and return who asked them."""
+        callers = self.callers()
+        self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
+        self._confirming, self._asked_leader = {}, {}
+        self.ready, self.leased = deque(), deque()
+        self._count = self._bytes = 0
+        return callers
+
     def give_up(self) -> list[Caller]:
         """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""
         queries = [*self._leader_only]

@@ -9,6 +9,7 @@ from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.consensus.messages import Message, StateDigest, StateWanted
 from aegis_replication.consensus.output import Output
 from aegis_replication.consensus.raft import Raft
+from aegis_replication.engine.access_changes import AccessChanges
 from aegis_replication.engine.administration import Administration
 from aegis_replication.engine.backups import Backups
 from aegis_replication.engine.commands import Commands
@@ -47,6 +48,7 @@ class Replica:
         "_led_term",
         "_members",
         "_warned_pythons",
+        "access_changes",
         "addresses",
         "administration",
         "backups",
@@ -112,6 +114,7 @@ class Replica:
         self.wall_ms = 0
         # Where the clients of each node connect; shared by all replicas of the engine.
         self.addresses = addresses
+        self.access_changes = AccessChanges(self.raft)
         self.administration = Administration(self.raft, addresses)
         # Whether the nodes to speak with, or their addresses, may have changed since the engine told the host.
         self.has_new_members = True
@@ -207,6 +210,8 @@ class Replica:
                 self._take_command(event.body, caller, effects)
             elif event.kind == wire.ADMIN:
                 self.administration.on_request(event.body, caller, effects.replies)
+            elif event.kind == wire.ACCESS:
+                self.access_changes.on_request(event.body, caller, self.now_ms, effects.replies)
             elif event.kind == wire.BACKUP:
                 self.backups.add(caller, effects.replies)
             else:
@@ -378,6 +383,8 @@ class Replica:
             self.backups.answer_saved(self.snapshots.newest, effects.replies)
             if self.backups.needs_snapshot(self.commands.applied):
                 self.snapshot_flow.save(effects)
+        if self.access_changes.waiting:
+            self.access_changes.answer_done(self.now_ms, effects.replies)
         if self.administration.is_waited_for:
             self.administration.answer_done(effects.replies)
 
@@ -450,6 +457,7 @@ class Replica:
         """Answer all callers that wait for this replica as leader. What becomes of their requests, another decides."""
         replies = effects.replies
         self.administration.give_up(replies)
+        self.access_changes.give_up(replies)
         self.commands.refuse_waiting(self.not_leader, effects)
         replies.extend(self.not_leader(caller) for caller in self.backups.give_up())
         self.commands.abandon_entries(effects)

@@ -6,9 +6,11 @@ A real node and a simulated one both run this code. Their clocks, networks and d
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from aegis_replication import wire
 from aegis_replication.engine.effects import Effects, SnapshotRequest
 from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.events import Event, Persisted, Requested, Ticked
+from aegis_replication.engine.replies import reply_error
 from aegis_replication.ids import NodeId
 from aegis_replication.log import LogWrite
 
@@ -84,6 +86,14 @@ class Turn:
             if self._host.now_ms() > until_ms:
                 self.from_clients = requests[first + _REQUESTS_AT_ONCE :] + self.from_clients
                 return
+
+    def send_back(self, why: str) -> None:
+        """Tell clients to send again all reads that wait, and all requests that the engine hasn't taken yet."""
+        callers = [(request.connection, request.number) for request in self.from_clients]
+        self.from_clients = []
+        for replica in self.engine.replicas.values():
+            callers += replica.reads.drop_all()
+        self._host.send_replies([reply_error(caller, wire.DROPPED, why) for caller in callers])
 
     def carry_out(self) -> None:
         """Carry out the effects: messages first, then one flush for all groups, then what the flush allows.

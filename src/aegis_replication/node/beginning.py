@@ -38,6 +38,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     consistency_level: str = "quorum"  # for clients that name none
     founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
+    rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
 

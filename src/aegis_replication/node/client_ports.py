@@ -9,7 +9,7 @@ from typing import Protocol
 
 from aegis_replication import wire
 from aegis_replication.ids import ConnectionNumber
-from aegis_replication.transport.base import ClientPort
+from aegis_replication.transport.base import ClientPort, Origin
 
 
 class RequestTaker(Protocol):
@@ -17,6 +17,9 @@ class RequestTaker(Protocol):
 
     def on_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> None:
         """Take the requests that one read has brought from a client."""
+
+    def on_client_gone(self, connection: ConnectionNumber) -> None:
+        """Forget a client's connection."""
 
 
 class PortHandler:
@@ -32,7 +35,14 @@ class PortHandler:
         self._node.on_requests(connection * self._count + self._position, requests)
 
     def on_client_gone(self, connection: int) -> None:
-        """Do nothing: the port drops the replies to a client that has gone."""
+        """Tell the node that a client has gone."""
+        self._node.on_client_gone(connection * self._count + self._position)
+
+
+def origin_of(client_ports: Sequence[ClientPort], connection: ConnectionNumber) -> Origin:
+    """Return where an open connection comes from."""
+    number, position = divmod(connection, len(client_ports))
+    return client_ports[position].origin(number)
 
 
 def reply_all(client_ports: Sequence[ClientPort], replies: Sequence[tuple[ConnectionNumber, bytes]]) -> None:

@@ -26,6 +26,9 @@ def node_figures(node: Node) -> Iterator[Figure]:
     if not node.has_started:
         return
     yield from _disk_figures(node)
+    yield Figure("aegis_auth_users", len(node.guard.users))
+    for reason, count in node.guard.failures.counts.items():
+        yield Figure("aegis_auth_failures_total", count, (reason,))
     connected = node.peer_transport.connected()
     for peer in sorted(node.engine.peer_addresses):
         yield Figure("aegis_peer_connected", peer in connected, (peer,))

@@ -37,6 +37,7 @@ from aegis_replication.node.client_ports import PortHandler, reply_all
 from aegis_replication.node.clock import now_ms, now_seconds
 from aegis_replication.node.drain import Drain
 from aegis_replication.node.event_streams import BUFFER, EventStream
+from aegis_replication.node.guard import Guard
 from aegis_replication.node.log_work import LogWork
 from aegis_replication.node.news import News
 from aegis_replication.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
@@ -50,6 +51,7 @@ from aegis_replication.transport.base import ClientPort, PeerTransport
 log = logging.getLogger("aegis.node")
 
 _CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
+_ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _WARNING_SECONDS: Final = 60.0  # at least, between two warnings of an event loop that stood still
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
@@ -89,6 +91,7 @@ class Node:
 
         # Made by `start`.
         self.engine: ReplicationEngine
+        self.guard: Guard
         self._loop: asyncio.AbstractEventLoop
         self._turn: Turn
         self._host: TurnHost
@@ -144,10 +147,12 @@ class Node:
             self._catalog_news = CatalogNews(self.engine, self.options.shards)
         elif self.options.shards.given:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
+        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
         self._host = TurnHost(
             self.engine,
             peers=self.peer_transport,
             client_ports=self.client_ports,
+            audit=self.guard.audit,
             news=self.news,
             log_work=self._log_work,
             snapshot_work=self._snapshot_work,
@@ -325,7 +330,12 @@ class Node:
         Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn.
         """
         self.news.requests += len(requests)
-        for kind, group, number, body in requests:
+        is_guarded = bool(self.guard.users)
+        for kind, group, number, body in self.guard.admit(connection, requests) if is_guarded else requests:
+            if kind in _ABOUT_ACCESS and not is_guarded:
+                self.guard.admit(connection, [wire.Request(kind, group, number, body)])
+                if kind == wire.LOGIN:
+                    continue
             if kind == wire.STATUS:
                 reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(self.status())))])
             elif kind == wire.BACKUP and body:
@@ -333,6 +343,10 @@ class Node:
             else:
                 self._turn.from_clients.append(Requested(connection, number, kind, group, body))
         self._schedule_turn()
+
+    def on_client_gone(self, connection: int) -> None:
+        """Forget a client's connection."""
+        self.guard.forget(connection)
 
     # --- events from the disk and from this node itself ---
 
@@ -379,7 +393,9 @@ class Node:
         self.turns += 1
         started_ms = now_ms()
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
+        self._follow_rules()  # a follower's change with events, a leader's with requests
         turn.take_requests(started_ms + _CLIENTS_MS_MAX)
+        self._follow_rules()
         turn.carry_out()
         if turn.has_more:
             self._schedule_turn()
@@ -390,6 +406,11 @@ class Node:
             self._catalog_news.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
+
+    def _follow_rules(self) -> None:
+        """Enforce the newest access rules. A read that waits for this node to catch up must pass these, too."""
+        if self.guard.follow_rules():
+            self._turn.send_back("the access rules have changed: ask again")
 
     def _on_timer(self, late_ms: float) -> None:
         """Take the turn that time asks for, and write a mark to the log if that is due."""

@@ -8,6 +8,7 @@ from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.ids import NodeId
 from aegis_replication.log import LogWrite
 from aegis_replication.node import clock
+from aegis_replication.node.audit import Audit
 from aegis_replication.node.client_ports import reply_all
 from aegis_replication.node.log_work import LogWork
 from aegis_replication.node.news import News
@@ -18,7 +19,7 @@ from aegis_replication.transport.base import ClientPort, PeerTransport
 class TurnHost:
     """Carries out the effects of a real node. Keeps the contract `engine.turn.Host`."""
 
-    __slots__ = ("_client_ports", "_engine", "_log_work", "_news", "_peers", "_snapshot_work")
+    __slots__ = ("_audit", "_client_ports", "_engine", "_log_work", "_news", "_peers", "_snapshot_work")
 
     def __init__(
         self,
@@ -26,11 +27,13 @@ class TurnHost:
         *,
         peers: PeerTransport,
         client_ports: Sequence[ClientPort],
+        audit: Audit,
         news: News,
         log_work: LogWork,
         snapshot_work: SnapshotWork,
     ) -> None:
         self._engine, self._peers, self._client_ports, self._news = engine, peers, client_ports, news
+        self._audit = audit
         self._log_work, self._snapshot_work = log_work, snapshot_work
 
     def now_ms(self) -> float:
@@ -61,6 +64,8 @@ class TurnHost:
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), with one write to each connection."""
+        if self._audit.unanswered:
+            self._audit.on_replies(replies)
         reply_all(self._client_ports, replies)
 
     def begin_snapshot_work(self, request: SnapshotRequest) -> None:

@@ -106,6 +106,8 @@ METRICS: Final = (
     _gauge("snapshot_size_bytes", "size of the newest snapshot since the start; 0 before the first", "group"),
     _histogram("snapshot_duration", "saving a snapshot, beside the work"),
     _counter("snapshot_failures", "snapshots that could not be saved"),
+    _gauge("auth_users", "users that are defined; 0: everybody is admitted"),
+    _counter("auth_failures", "requests refused: unauthenticated, denied", "reason"),
     _gauge("door_connections", "connections now", "door"),
     _counter("door_requests", "requests that came", "door"),
     _counter("door_connections_closed", "ended here: refused, surplus, garbage, late, stalled", "door", "reason"),

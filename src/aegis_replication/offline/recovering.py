@@ -141,6 +141,7 @@ def recover_alone(
                 Intervention("recovered", survivor.node, now_ms, *last, f"without {', '.join(removed)}"),
             ),
             format=old.format,
+            access=old.access,
             origin=identity.incarnation,  # from now on the logs of lost voters count as those of another cluster
         )
         term = found.hard_state.term + 1  # later than any that this node has seen

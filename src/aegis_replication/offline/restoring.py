@@ -100,6 +100,7 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
             Intervention("restored", identity.node, now_ms, head.term, head.index, f"from cluster {head.cluster}"),
         ),
         format=old.format,
+        access=old.access,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
     )
     return msgspec.structs.replace(

@@ -19,7 +19,7 @@ from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.sync.machines import MachineProxy
-from aegis_replication.sync.operations import BackupClient, MembersClient
+from aegis_replication.sync.operations import BackupClient, UsersClient
 from aegis_replication.transport.tls import Tls
 
 
@@ -193,7 +193,7 @@ class Transaction:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
-class Client(MembersClient, BackupClient):
+class Client(UsersClient, BackupClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of threads may use it at a time.
@@ -219,6 +219,7 @@ class Client(MembersClient, BackupClient):
       `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
     * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
+    * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
     """
 
     _inner: client.Client
@@ -623,7 +624,15 @@ class Client(MembersClient, BackupClient):
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
-def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECONDS, tls: Tls | None = None) -> Client:
+def connect(
+    addresses: str,
+    *,
+    cluster: str = "",
+    timeout: float = TIMEOUT_SECONDS,
+    tls: Tls | None = None,
+    token: str = "",
+    insecure: bool = False,
+) -> Client:
     """Return a client of the cluster whose nodes listen at `addresses`, such as "aegis://n1:7480,n2:7480".
 
         with sync.connect("aegis://n1:7480,n2:7480") as db:
@@ -635,7 +644,12 @@ def connect(addresses: str, *, cluster: str = "", timeout: float = TIMEOUT_SECON
     * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
     * `timeout`: seconds that a call may take which names no `timeout` itself.
     * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it connections are plain.
+    * `token`: a user's token, for a cluster that has users. It goes before the name in a certificate.
+    * `insecure=True`: send the token to other machines although TLS isn't required.
 
     Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
     """
-    return Client.around(client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls), background())
+    return Client.around(
+        client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),
+        background(),
+    )

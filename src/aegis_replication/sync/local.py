@@ -151,9 +151,12 @@ class LocalCluster:
         """Close all clients and stop all nodes."""
         self._thread.call_close(self._inner.close())
 
-    def client(self, *, timeout: float | None = None) -> Client:
-        """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier."""
-        return Client.around(self._inner.client(timeout=timeout), self._thread)
+    def client(self, *, timeout: float | None = None, token: str = "") -> Client:
+        """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier.
+
+        With `token` it acts as that user; without one it may do everything.
+        """
+        return Client.around(self._inner.client(timeout=timeout, token=token), self._thread)
 
     @property
     def nodes(self) -> dict[NodeId, Node]:
@@ -222,6 +225,7 @@ def open(
     own_thread: bool = False,
     transport: TransportKind = "tcp",
     tls: Tls | None = None,
+    token: str = "",
     insecure: bool = False,
     joins: bool = False,
     shards: int | Sharding | None = None,
@@ -250,6 +254,8 @@ def open(
       needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
+    * `token`: make the calls as this user. Without it they are an admin's; then, in a cluster with users, only `tls`
+      admits them at the nodes of other programs.
     * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
     * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
     * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
@@ -290,6 +296,7 @@ def open(
             own_thread=own_thread,
             transport=transport,
             tls=tls,
+            token=token,
             insecure=insecure,
             joins=joins,
             shards=shards,

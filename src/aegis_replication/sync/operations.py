@@ -1,4 +1,4 @@
-"""Changes of members and backups, without `await`: parts of the blocking Client.
+"""Changes of members and users, and backups, without `await`: parts of the blocking Client.
 
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
@@ -6,8 +6,10 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 import os
 from typing import Any, Self
 
+from aegis_replication.access import Level, User
 from aegis_replication.admin import MemberList
-from aegis_replication.client import backup, members
+from aegis_replication.client import backup, members, users
+from aegis_replication.client.arguments import Text
 from aegis_replication.client.backup import BACKUP_SECONDS, OnBackup
 from aegis_replication.client.members import OnProgress
 from aegis_replication.ids import NodeId
@@ -143,6 +145,75 @@ class MembersClient:
         clock runs more than a tenth too fast or too slow.
         """
         return self._thread.call(self._inner.set_lease(on, timeout=timeout))
+
+
+class UsersClient(MembersClient):
+    """The part of a client that says who may do what. Until the first user is defined, everybody may do everything.
+
+    When a change returns, it holds on all nodes that the leader reaches, also for open connections. Nodes that don't
+    have it yet are named in a warning of the logger "aegis.client". Errors of changes:
+
+    * `ChangeRefused`: the user, token or role doesn't exist, or no admin would be left. Nothing was changed.
+    * `PermissionDenied`: this client's user is no admin.
+    * `ChangePending`, `OutcomeUnknown`: as for changes of members.
+    """
+
+    _inner: users.UsersClient
+    _thread: LoopThread
+
+    @classmethod
+    def around(cls, inner: Any, thread: LoopThread) -> Self:
+        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
+        self = cls.__new__(cls)
+        self._inner, self._thread = inner, thread
+        return self
+
+    def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
+        """Return all users with their roles and the ids of their tokens, ordered by name."""
+        return self._thread.call(self._inner.users(timeout=timeout))
+
+    def add_user(
+        self,
+        name: str,
+        role: Level | None = None,
+        *,
+        prefix: Text = b"",
+        token: str | bool = True,
+        timeout: float | None = None,
+    ) -> str:
+        """Define a user with a `role` on the keys that begin with `prefix`, and return its token. Keep that safe.
+
+            root = db.add_user("root", "admin")  # from now on only users are admitted
+            shop = db.add_user("shop", "write", prefix="orders/")
+
+        The first user must be an admin without a prefix, and this client goes on as that user. `token` may be one of
+        your own, of 32 or more random characters; or False for a user with only a certificate, and "" is returned.
+        """
+        return self._thread.call(self._inner.add_user(name, role, prefix=prefix, token=token, timeout=timeout))
+
+    def remove_user(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove a user. Neither its tokens nor a certificate with its name are admitted any more."""
+        self._thread.call(self._inner.remove_user(name, timeout=timeout))
+
+    def add_token(self, user: str, *, timeout: float | None = None) -> str:
+        """Give a user one more token, and return it. The cluster keeps only its hash."""
+        return self._thread.call(self._inner.add_token(user, timeout=timeout))
+
+    def revoke_token(self, user: str, token_id: str, *, timeout: float | None = None) -> None:
+        """Make a user's token invalid. `token_id` is one of those that `users` lists."""
+        self._thread.call(self._inner.revoke_token(user, token_id, timeout=timeout))
+
+    def grant_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
+        """Give a user the role "read", "write" or "admin" on the keys that begin with `prefix`."""
+        self._thread.call(self._inner.grant_role(user, role, prefix=prefix, timeout=timeout))
+
+    def revoke_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
+        """Take from a user the role that was granted with exactly this prefix."""
+        self._thread.call(self._inner.revoke_role(user, role, prefix=prefix, timeout=timeout))
+
+    def remove_all_users(self, *, timeout: float | None = None) -> None:
+        """Remove all users, so that everybody may do everything again."""
+        self._thread.call(self._inner.remove_all_users(timeout=timeout))
 
 
 class BackupClient:

@@ -1,10 +1,11 @@
 """What a node needs of its network: the contracts that the TCP transports and those in memory keep."""
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.ids import NodeId
+from aegis_replication.transport.tls import Certified
 from aegis_replication.wire import Hello, Request
 
 
@@ -72,11 +73,25 @@ class ClientHandler(Protocol):
         """Take note that nobody waits for this connection's replies any more."""
 
 
+class Origin(NamedTuple):
+    """The caller at the other end of a connection, as far as its port knows."""
+
+    address: str  # the IP address
+    certified: Certified | None = None
+
+
+IN_PROGRAM: Final = Origin("memory")
+"""The origin of clients in the node's own program."""
+
+
 class ClientPort(Protocol):
     """A port that clients connect to."""
 
     async def start(self, handler: ClientHandler) -> None:
         """Begin to accept connections of clients."""
+
+    def origin(self, connection: int) -> Origin:
+        """Return where an open connection comes from."""
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send `count` whole reply packets to a client with one write. They are dropped if the client has gone."""

@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 
 from aegis_replication.errors import LimitExceeded, Refused, Unavailable
-from aegis_replication.transport.base import ClientHandler
+from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
 from aegis_replication.transport.client_connection import OnLost, OnReplies
 from aegis_replication.transport.handshake import client_mismatch
 from aegis_replication.wire import OK, PING, REQUEST_START, Hello, Request, encode_reply, split_packets
@@ -35,6 +35,10 @@ class MemoryClientPort:
         connection = MemoryClientConnection(self, number, on_replies, on_lost)
         self._connections[number] = connection
         return connection
+
+    def origin(self, connection: int) -> Origin:
+        """Return where an open connection comes from."""
+        return IN_PROGRAM
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send reply packets to a client. They are dropped if the client has gone."""

@@ -16,9 +16,10 @@ class Reporter:
     Subjects must be few, such as the peers' names and "strangers": never make one of what a stranger sent.
     """
 
-    __slots__ = ("_clock", "_last", "_prefix", "_withheld")
+    __slots__ = ("_clock", "_last", "_log", "_prefix", "_withheld")
 
-    def __init__(self, prefix: str, clock: Callable[[], float]) -> None:
+    def __init__(self, prefix: str, clock: Callable[[], float], log: logging.Logger = LOG) -> None:
+        self._log = log
         self._prefix = prefix  # the fields that every line begins with, such as "node=n1"
         self._clock = clock  # seconds, monotonic
         self._last: dict[str, tuple[str, float]] = {}  # by subject, the last line and when it was logged
@@ -26,7 +27,7 @@ class Reporter:
 
     def log(self, text: str, level: int = logging.INFO) -> None:
         """Log `text` in any case. For what seldom happens by itself."""
-        LOG.log(level, "%s%s", self._prefix, _after_fields(text))
+        self._log.log(level, "%s%s", self._prefix, _after_fields(text))
 
     def log_change(self, subject: str, text: str, level: int = logging.WARNING) -> None:
         """Log `text` unless it was the last line about `subject` within a minute."""
@@ -43,7 +44,7 @@ class Reporter:
         self._last[subject] = (text, now)
         withheld = self._withheld.pop(subject, 0)
         more = f" (and {withheld} more)" if withheld else ""
-        LOG.log(level, "%s%s%s", self._prefix, _after_fields(text), more)
+        self._log.log(level, "%s%s%s", self._prefix, _after_fields(text), more)
 
     def forget(self, subject: str) -> None:
         """Forget the lines about `subject`, whose trouble is over. The next one is logged even if it says the same."""

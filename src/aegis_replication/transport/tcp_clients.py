@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
-from aegis_replication.transport.base import ClientHandler
+from aegis_replication.transport.base import ClientHandler, Origin
 from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.large_requests import LargeRequests
@@ -94,6 +94,11 @@ class TcpClientPort:
         self._port = await listen(accept, self._listen, what="client address", backlog=1024)
         self.address = self._port.address
         self._timer = loop.call_later(1.0, self._each_second, loop)
+
+    def origin(self, connection: int) -> Origin:
+        """Return where an open connection comes from."""
+        found = self.connections.get(connection)
+        return Origin("?") if found is None else Origin(found.remote, found.certified)
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send `count` reply packets to a client with one write. They are dropped if the client has gone."""

@@ -288,7 +288,7 @@ class ShardedEngine(ReplicationEngine):
             self._gathering.add(event)
             if len(self._gathering.commands) >= _GATHERED_MAX:
                 self._take_gathered()
-        elif event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.BACKUP):
+        elif event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.ACCESS, wire.BACKUP):
             self._replica(CATALOG_GROUP)
             self._requests.on_cluster_request(event, self._effects)
         else:

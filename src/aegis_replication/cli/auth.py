@@ -1,0 +1,222 @@
+"""The commands of `aegis auth`: users, their tokens and their roles."""
+
+import os
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, TypeVar
+
+from cyclopts import App, Parameter
+
+from aegis_replication.access import Level, Role, digest_of, token_id
+from aegis_replication.cli.confirming import confirm
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say, shown, text_or_base64
+from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.client import Client
+from aegis_replication.client.tokens import new_token
+from aegis_replication.errors import OutcomeUnknown
+
+_Result = TypeVar("_Result")
+Flag = Annotated[bool, Parameter(negative=())]
+
+_FIRST_USER = "aegis auth user add root --role admin > root.token"
+_NEXT_USER = "aegis auth user add shop --role write --prefix orders/ --token-file root.token"
+_ADD_TOKEN = "aegis auth token add shop > shop.token"
+_GRANT = "aegis auth role grant shop read --prefix prices/"
+
+app = App(name="auth", help="Users, their tokens and their roles.", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
+users = App(name="user", help="Add, list and remove users.", help_epilogue=examples(_FIRST_USER))
+tokens = App(name="token", help="Add, list and revoke tokens.", help_epilogue=examples(_ADD_TOKEN))
+roles = App(name="role", help="Grant, list and revoke roles.", help_epilogue=examples(_GRANT))
+for _group in (users, tokens, roles):
+    app.command(_group)
+
+
+@users.command(name="add", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
+def add_user(
+    user: str,
+    /,
+    *,
+    role: Level | None = None,
+    prefix: str = "",
+    no_token: Flag = False,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Define a user, and print its token. The first user must be an admin; from then on only users are admitted.
+
+    Parameters
+    ----------
+    user
+        The user's name. A client certificate with this name counts as this user, too.
+    role
+        The user's first role.
+    prefix
+        The role holds for the keys that begin with this; else for all.
+    no_token
+        Make no token: the user shows a certificate.
+    """
+    token = "" if no_token else new_token()
+    try:
+        _call(target, lambda db: db.add_user(user, role, prefix=os.fsencode(prefix), token=token or False))
+    except OutcomeUnknown:
+        if token:  # it may be the only admin's
+            _print_token(f"user {user} may have been added", user, token, format)
+        raise
+    if token:
+        _print_token(f"user {user} is added", user, token, format)
+    else:
+        _print_done(f"user {user} is added", {"user": user}, format)
+
+
+@users.command(name="list", help_epilogue=examples("aegis auth user list"))
+def list_users(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """List the users with their roles and the ids of their tokens."""
+    found = _call(target, Client.users)
+    rows = [{"user": each.name, "roles": [*map(str, each.roles)], "token_ids": [*each.token_ids]} for each in found]
+    print_rows(rows, format.output, columns=("user", "roles", "token_ids"))
+    if not found:
+        say("aegis: there are no users, so everybody may do everything")
+
+
+@users.command(name="remove", help_epilogue=examples("aegis auth user remove shop"))
+def remove_user(user: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Remove a user. Its tokens and certificates are refused, also on open connections.
+
+    Parameters
+    ----------
+    user
+        The user's name.
+    """
+    _call(target, lambda db: db.remove_user(user))
+    _print_done(f"user {user} is removed", {"user": user}, format)
+
+
+@tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN))
+def add_token(user: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Give a user one more token, and print it.
+
+    Parameters
+    ----------
+    user
+        The user's name.
+    """
+    _print_token(f"user {user} has one more token", user, _call(target, lambda db: db.add_token(user)), format)
+
+
+@tokens.command(name="list", help_epilogue=examples("aegis auth token list"))
+def list_tokens(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """List the ids of each user's tokens, the oldest first."""
+    rows = [{"user": each.name, "token_id": id} for each in _call(target, Client.users) for id in each.token_ids]
+    print_rows(rows, format.output, columns=("user", "token_id"))
+
+
+@tokens.command(name="revoke", help_epilogue=examples("aegis auth token revoke shop 3f9a1c0b77e2"))
+def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Make a token invalid, also on open connections.
+
+    Parameters
+    ----------
+    user
+        The user's name.
+    id
+        As `aegis auth token list` prints it; not the token itself.
+    """
+    _call(target, lambda db: db.revoke_token(user, id))
+    _print_done(f"token {id} of {user} is revoked", {"user": user, "token_id": id}, format)
+
+
+@roles.command(name="grant", help_epilogue=examples(_GRANT))
+def grant_role(
+    user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
+) -> None:
+    """Give a user one more role.
+
+    Parameters
+    ----------
+    user
+        The user's name.
+    role
+        Each includes those before it. An admin grants roles within its prefix; without one, it may do everything.
+    prefix
+        The role holds for the keys that begin with this; else for all.
+    """
+    granted = Role(role, os.fsencode(prefix))
+    _call(target, lambda db: db.grant_role(user, role, prefix=granted.prefix))
+    _print_done(f"{user} has the role {granted}", _role_row(user, granted, format), format)
+
+
+@roles.command(name="list", help_epilogue=examples("aegis auth role list"))
+def list_roles(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """List each user's roles with their prefixes."""
+    rows = [_role_row(each.name, role, format) for each in _call(target, Client.users) for role in each.roles]
+    print_rows(rows, format.output, columns=("user", "role", "prefix"))
+
+
+@roles.command(name="revoke", help_epilogue=examples("aegis auth role revoke shop read --prefix prices/"))
+def revoke_role(
+    user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
+) -> None:
+    """Take a role from a user, also on open connections.
+
+    Parameters
+    ----------
+    user
+        The user's name.
+    role
+        As it was granted.
+    prefix
+        As it was granted.
+    """
+    revoked = Role(role, os.fsencode(prefix))
+    _call(target, lambda db: db.revoke_role(user, role, prefix=revoked.prefix))
+    _print_done(f"{user} has the role {revoked} no longer", _role_row(user, revoked, format), format)
+
+
+@app.command(help_epilogue=examples("aegis auth disable --yes"))
+def disable(*, yes: Flag = False, target: Target = TARGET) -> None:
+    """Remove all users, so that everybody may do everything again.
+
+    Parameters
+    ----------
+    yes
+        Don't ask first.
+    """
+    confirm("disable", yes=yes)
+    _call(target, Client.remove_all_users)
+    say("aegis: all users are removed, so everybody may do everything")
+
+
+def _call(target: Target, call: Callable[[Client], Awaitable[_Result]]) -> _Result:
+    """Make one call with a client of `target`, and return its result."""
+
+    async def connected() -> _Result:
+        async with target.connect() as db:
+            return await call(db)
+
+    return run(connected())
+
+
+def _role_row(user: str, role: Role, format: Format) -> dict[str, Any]:
+    """Return a user's role as it is printed."""
+    prefix = {"prefix": shown(role.prefix)} if format.output == "table" else text_or_base64("prefix", role.prefix)
+    return {"user": user, "role": role.level, **prefix}
+
+
+def _print_token(done: str, user: str, token: str, format: Format) -> None:
+    """Print a new token. For people it is alone on standard output, so that it can go to a file."""
+    id = token_id(digest_of(token.encode()))
+    if format.output == "table":
+        with report(done):
+            print_bytes(token.encode())
+    record = {"user": user, "token_id": id, "token": token}
+    _print_done(f"{done}; token {id} is shown only this once", record, format)
+
+
+def _print_done(done: str, record: dict[str, Any], format: Format) -> None:
+    """Say what is `done`, or print `record` for programs."""
+    if format.output == "table":
+        say(f"aegis: {done}")
+    else:
+        with report(done):
+            print_record(record, format.output)

@@ -1,0 +1,92 @@
+"""Tokens at a client: how they are made and found, and on which connections they are shown."""
+
+import os
+import secrets
+import stat
+from collections.abc import Sequence
+from typing import Final
+
+from aegis_replication import wire
+from aegis_replication.access import token_bytes
+from aegis_replication.client.links import Dialer, Link
+from aegis_replication.consensus.introduction import CHECKS_ACCESS
+from aegis_replication.errors import ConfigError, Refused
+from aegis_replication.transport.addresses import is_loopback, parse_address
+from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
+from aegis_replication.transport.tls import Tls
+
+_FILE_BYTES_MAX: Final = 1024
+
+
+def new_token() -> str:
+    """Return a token with 256 random bits. Its colon keeps it from being taken for a user's name, and logged."""
+    return "aegis:" + secrets.token_hex(32)
+
+
+def find_token(path: str) -> str:
+    """Return the token in the file `path`, or else in AEGIS_TOKEN; "" if neither is given."""
+    if path:
+        return read_token(path, "--token-file")
+    token = os.environ.get("AEGIS_TOKEN", "").strip()
+    return token and token_bytes(token, "AEGIS_TOKEN").decode()
+
+
+def read_token(path: str, setting: str) -> str:
+    """Return the token in a file. Errors name the `setting` and not the path, which may be a token by mistake."""
+    try:
+        with open(path, "rb") as file:
+            mode, content = os.fstat(file.fileno()).st_mode, file.read(_FILE_BYTES_MAX)
+    except OSError as error:
+        raise ConfigError(f"{setting}: cannot be read ({error.strerror}): name a file that holds a token") from None
+    if os.name == "posix" and stat.S_ISREG(mode) and mode & 0o027:
+        raise ConfigError(f"{setting}: is open to other users (mode {mode & 0o777:o}): run `chmod 600` on it")
+    return token_bytes(content.decode("latin-1").strip(), f"the content of {setting}").decode()
+
+
+class Login:
+    """The token of a client; "": none. It leaves this machine only if `tls` is required, or with `insecure`."""
+
+    __slots__ = ("_may_leave", "token")
+
+    def __init__(self, token: str = "", tls: Tls | None = None, *, insecure: bool = False) -> None:
+        self.token = "" if token == "" else token_bytes(token).decode()
+        self._may_leave = insecure or (tls is not None and tls.mode == "require")
+
+    def check_address(self, address: str) -> None:
+        """Raise Refused if others could read the token on its way to `address`."""
+        if self.token and not self._may_leave and not is_loopback(parse_address(address, what="address")):
+            raise Refused(
+                f"{address}: the token would cross the network unencrypted: use TLS, or in a network that you trust "
+                "say --insecure (insecure=True)"
+            )
+
+    def change(self, token: str, links: Sequence[Link]) -> None:
+        """Show another token from now on, also on the open `links`. Raises what `check_address` raises."""
+        self.token = token
+        for link in links:
+            self.check_address(link.address)
+            self.show(link.connection)
+
+    def show(self, connection: ClientConnection) -> None:
+        """Send the token if the node knows tokens. Nobody waits for the answer: a bad one fails the next requests."""
+        if connection.hello.features & CHECKS_ACCESS:
+            connection.send(wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()))
+
+
+class LoginDialer:
+    """A Dialer that shows the token of `login` first on each connection that `inner` makes."""
+
+    def __init__(self, inner: Dialer, login: Login) -> None:
+        self._inner, self._login = inner, login
+
+    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
+        """Return a connection to the node at `address`. Raises Unavailable, Refused or ProtocolError."""
+        connection = await self._inner.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
+        if self._login.token:
+            try:
+                self._login.check_address(address)
+            except Refused:
+                connection.close()
+                raise
+            self._login.show(connection)
+        return connection

@@ -1,0 +1,56 @@
+"""Admins' requests about users at the home group's leader. A change is answered when the members have it."""
+
+from typing import Final
+
+from aegis_replication import wire
+from aegis_replication.access import AccessReply, change_rules, decode_access, list_users
+from aegis_replication.consensus.leader import Leader
+from aegis_replication.consensus.raft import Raft
+from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_refused, reply_results
+from aegis_replication.errors import ChangePending, ChangeRefused
+from aegis_replication.ids import LogIndex
+
+SPREAD_MS: Final = 1_000.0
+"""For how long the answer to a change waits for connected members beyond the majority. Each checks its own clients."""
+
+
+class AccessChanges:
+    """The changes of access rules that a leader has logged and not answered."""
+
+    __slots__ = ("_raft", "waiting")
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        # The entry of each change, until when it waits for all members, and who asked. Bounded by SPREAD_MS, since no
+        # change is taken before the last one is committed.
+        self.waiting: list[tuple[LogIndex, float, Caller]] = []
+
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
+        """Log a change, or answer at once. Raises InvalidArgument for a malformed request."""
+        raft, request = self._raft, decode_access(body)
+        if (change := request.change) is None:
+            reply_results([caller], [AccessReply(list_users(raft.configuration.access))], replies)
+            return
+        try:
+            raft.change_access(lambda rules: change_rules(rules, change, request.id))
+        except (ChangePending, ChangeRefused) as error:
+            replies.append(reply_refused(caller, error))
+        else:
+            self.waiting.append((raft.configuration_index, now_ms + SPREAD_MS, caller))
+
+    def answer_done(self, now_ms: float, replies: list[Reply]) -> None:
+        """Answer the committed changes that all connected members hold, or that have waited long enough for that."""
+        raft, role = self._raft, self._raft.current_role
+        while self.waiting and isinstance(role, Leader):
+            index, until_ms, caller = self.waiting[0]
+            lagging = {node for node in raft.configuration.members if role.replication.matches.get(node, 0) < index}
+            if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.introductions)):
+                return
+            del self.waiting[0]
+            answer = AccessReply(list_users(raft.configuration.access), tuple(sorted(lagging)))
+            reply_results([caller], [answer], replies)
+
+    def give_up(self, replies: list[Reply]) -> None:
+        """Answer that the fate of all changes is unknown, as this replica no longer leads."""
+        replies += [reply_error(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
+        self.waiting = []

@@ -1,0 +1,44 @@
+"""The rights that follow from a user's roles: which keys and ranges it may read, write and administer."""
+
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+
+from aegis_replication.access import CLUSTER_ADMIN, Role
+from aegis_replication.state_machine.commands import prefix_end
+
+
+class Prefixes:
+    """The keys that begin with any of some prefixes."""
+
+    __slots__ = ("prefixes",)
+
+    def __init__(self, prefixes: Iterable[bytes]) -> None:
+        self.prefixes = tuple(sorted(prefixes))
+
+    def has(self, key: bytes) -> bool:
+        """Return whether `key` is included. Then so is every key that begins with it."""
+        return key.startswith(self.prefixes)
+
+    def has_range(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether every possible key of [start, end) is included; end None: to the last key."""
+        for prefix in self.prefixes:
+            if start.startswith(prefix):
+                if (behind := prefix_end(prefix)) is None:
+                    return True
+                start = behind
+        return end is not None and end <= start
+
+
+class Rights:
+    """The rights of one user."""
+
+    __slots__ = ("admin", "is_cluster_admin", "read", "session_prefix", "user", "write")
+
+    def __init__(self, user: str, roles: Sequence[Role]) -> None:
+        self.user = user
+        self.is_cluster_admin = CLUSTER_ADMIN in roles
+        self.read = Prefixes(role.prefix for role in roles)
+        self.write = Prefixes(role.prefix for role in roles if role.level != "read")
+        self.admin = Prefixes(role.prefix for role in roles if role.level == "admin")
+        # All sessions of the user begin with these bytes. Session ids are no secret: those of transactions show them.
+        self.session_prefix = sha256(user.encode()).digest()[:5]
