@@ -43,6 +43,10 @@ class Issued(NamedTuple):
     key: Path
     expires: datetime
 
+    def row(self) -> dict[str, str]:
+        """Return the fields as text, for printing."""
+        return {**self._asdict(), "cert": str(self.cert), "key": str(self.key), "expires": self.expires.isoformat()}
+
 
 class Authority:
     """The authority whose ca.crt and ca.key are in `directory`. Raises ConfigError when they can't be used."""

@@ -7,13 +7,14 @@ import contextlib
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -24,6 +25,8 @@ from aegis_replication.management import Describe, ShardOverview, encode_managem
 from aegis_replication.observability.rows import home_of
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.transport.names import NAMES
+from aegis_replication.transport.tls import Tls, load_credentials, node_mismatch
+from aegis_replication.transport.tls_layer import explain_failure, wrap_blocking
 
 _LOOPBACK = "127.0.0.1"
 _RESERVED_MAX = 100
@@ -35,10 +38,11 @@ class Connection:
 
     `timeout` counts for the handshake as a whole, with the name lookup, and then for each request. Raises Unavailable
     when no node answers at `address`, ProtocolError when something else does, and Refused by a node of another
-    `cluster`.
+    `cluster`. With `tls` the connection is never plain, and Refused is also raised for either side's certificate.
     """
 
-    def __init__(self, address: str, *, timeout: float = 5.0, cluster: str = "") -> None:
+    def __init__(self, address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None) -> None:
+        credentials, certified = load_credentials(tls), None
         self._deadline = time.monotonic() + timeout
         host, _, port = address.rpartition(":")
         try:
@@ -50,6 +54,8 @@ class Connection:
         self._request = 0
         hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster)
         try:
+            if credentials:
+                self.socket, certified = wrap_blocking(self.socket, credentials)
             self.socket.sendall(wire.encode_hello(hello))
             try:
                 packet = self._read_packet()
@@ -58,6 +64,8 @@ class Connection:
             self.hello = wire.decode_hello(packet[0], packet[1:])
             if self.hello.refusal:
                 raise Refused(f"{address} refused: {self.hello.refusal}")
+            if credentials and (reason := node_mismatch(certified, self.hello.node or "?")):
+                raise Refused(f"{address}: TLS: {reason}")
         except OSError as error:
             self.close()
             raise Unavailable(f"the node at {address} closed the connection ({error})") from None
@@ -89,6 +97,8 @@ class Connection:
             try:
                 data = self.socket.recv(1 << 16)
             except OSError as error:
+                if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
+                    raise failure from None
                 raise Unavailable(f"the node gave no answer ({error})") from None
             if not data:
                 raise Unavailable("the node closed the connection")
@@ -129,22 +139,22 @@ class Connection:
         self.close()
 
 
-def ask_status(address: str, *, timeout: float = 2.0, cluster: str = "") -> dict[str, Any]:
+def ask_status(address: str, *, timeout: float = 2.0, cluster: str = "", tls: Tls | None = None) -> dict[str, Any]:
     """Return the status of the node at `address`, as `aegis status -o json` prints it.
 
     Raises Unavailable when no answer comes within `timeout` seconds, and Refused by a node of another `cluster`.
     """
     deadline = time.monotonic() + timeout
-    with Connection(address, timeout=timeout, cluster=cluster) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls) as connection:
         status, answer = connection.ask(wire.STATUS, timeout=max(deadline - time.monotonic(), 0.001))
     if status != wire.OK or not isinstance(answer, dict):
         raise ProtocolError(f"{address} answered status {status} to a status request")
     return answer
 
 
-def ask_overview(address: str, *, timeout: float = 5.0, cluster: str = "") -> ShardOverview:
+def ask_overview(address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None) -> ShardOverview:
     """Return the shards as the catalog's leader at `address` sees them. Raises Unavailable if it doesn't say."""
-    with Connection(address, timeout=timeout, cluster=cluster) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls) as connection:
         status, answer = connection.ask(wire.MANAGE, encode_management(Describe()))
     if status != wire.OK:
         raise Unavailable(f"the node at {address} doesn't lead the catalog any more, or is busy: ask again")
@@ -293,7 +303,8 @@ class LocalProcesses:
 
     `ports` are two for each node, one for clients and one for the other nodes; without them, free ones are chosen.
     `http_ports` are one for each node's probes, or none. With `sharding` the cluster has shards, and the nodes say that
-    they stand on hosts of their own: n1 on h1, and so on.
+    they stand on hosts of their own: n1 on h1, and so on. With `tls` the nodes require TLS, with certificates that are
+    made in `directory`/certs; the attribute `tls` then holds the settings of the client "admin".
     """
 
     def __init__(
@@ -304,6 +315,7 @@ class LocalProcesses:
         ports: Sequence[int] = (),
         http_ports: Sequence[int] = (),
         sharding: Sharding | None = None,
+        tls: bool = False,
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
@@ -314,6 +326,7 @@ class LocalProcesses:
         peers = {name: f"{_LOOPBACK}:{chosen[2 * i + 1]}" for i, name in enumerate(names)}
         http_addresses = {name: f"{_LOOPBACK}:{port}" for name, port in zip(names, http_ports)}
         self.directory, self.sharding = directory, sharding
+        self.tls = Tls(self._certificate("client", "admin")) if tls else None
         self.nodes = {
             name: NodeProcess(
                 name,
@@ -323,11 +336,23 @@ class LocalProcesses:
                 peers=peers,
                 http_address=http_addresses.get(name, ""),
                 options=options,
-                environment={**(environment or {}), **self._shard_settings(name)},
+                environment={**(environment or {}), **self._shard_settings(name), **self._tls_settings(name)},
                 launcher=launcher,
             )
             for name in names
         }
+
+    def _certificate(self, role: Literal["node", "client"], name: str) -> str:
+        """Issue a certificate, and return its path. The authority is made at the first call."""
+        from aegis_replication.certificates import Authority
+
+        directory = self.directory / "certs"
+        authority = Authority(directory) if directory.exists() else Authority.create(directory)
+        return str(authority.issue(role, name, renew=True).cert)
+
+    def _tls_settings(self, name: NodeId) -> dict[str, str]:
+        """Return the environment variable that gives the node `name` a new certificate; none without TLS."""
+        return {"AEGIS_NODE__TLS_CERT": self._certificate("node", name)} if self.tls else {}
 
     def _shard_settings(self, name: NodeId) -> dict[str, str]:
         """Return the environment variables that tell the node `name` its host and `sharding`."""
@@ -359,7 +384,7 @@ class LocalProcesses:
             peers={},
             join=",".join(each.client_address for each in self.nodes.values() if each.is_running),
             options=any_node.options,
-            environment={**any_node.environment, **self._shard_settings(name)},
+            environment={**any_node.environment, **self._shard_settings(name), **self._tls_settings(name)},
             launcher=any_node.launcher,
         )
         self.nodes = {**self.nodes, name: node}  # a new dict, since another thread may be iterating over the old one
@@ -385,7 +410,9 @@ class LocalProcesses:
         for name in nodes if asked is None else asked:
             node = nodes[name]
             try:
-                answers[name] = ask_status(node.client_address, timeout=timeout) if node.is_running else None
+                answers[name] = (
+                    ask_status(node.client_address, timeout=timeout, tls=self.tls) if node.is_running else None
+                )
             except AegisError:
                 answers[name] = None
         return answers
@@ -447,7 +474,7 @@ class LocalProcesses:
         """Return the shards as the catalog's leader sees them; None while no leader says."""
         leader = self.leader()
         try:
-            return ask_overview(self.nodes[leader].client_address) if leader else None
+            return ask_overview(self.nodes[leader].client_address, tls=self.tls) if leader else None
         except Unavailable:
             return None
 

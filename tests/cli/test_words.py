@@ -37,6 +37,7 @@ COMMANDS_WITH_EXAMPLES = [
     ["config", "check"],
     ["config", "init"],
     ["status"],
+    *(["cert", command] for command in ("init", "node", "client")),
     ["kv", "put"],
     ["kv", "get"],
     ["kv", "del"],

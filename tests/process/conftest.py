@@ -88,6 +88,7 @@ def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
         prefix: tuple[str, ...] = (),
         count: int = 3,
         http: bool = False,
+        tls: bool = False,
         sharding: Sharding | None = None,
     ) -> LocalProcesses:
         ports = free_ports(3 * count if http else 2 * count)
@@ -95,6 +96,7 @@ def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
             tmp_path / f"cluster{len(made)}",
             count=count,
             sharding=sharding,
+            tls=tls,
             ports=ports[: 2 * count],
             http_ports=ports[2 * count :],
             options=("--cluster", "tests", *options),
@@ -189,7 +191,7 @@ def loaded() -> Callable[..., object]:
 
     @asynccontextmanager
     async def run(cluster: LocalProcesses, seed: int) -> AsyncIterator[Load]:
-        async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
+        async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS, tls=cluster.tls) as database:
             load = Load(database, seed)
             running = asyncio.create_task(load.run())
             try:

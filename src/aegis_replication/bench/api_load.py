@@ -81,7 +81,7 @@ class ApiLoad:
 
 
 async def _run(plan: LoadPlan) -> LoadResult:
-    async with connect(plan.leaders.first_address) as client:
+    async with connect(plan.leaders.first_address, tls=plan.leaders.tls) as client:
         gc.collect()
         gc.freeze()
         gc.disable()

@@ -44,6 +44,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     clients: int = 4  # connections, each with a few writers
     seed: int = 0
     loop: str = "auto"
+    tls: bool = False
 
 
 async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
@@ -54,7 +55,11 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         raise ConfigError("--rounds must be 1 to 10,000, --clients 1 to 100: try --rounds 30 --clients 4")
     async with AsyncExitStack() as stack:
         cluster = LocalProcesses(
-            directory, count=bench.local, options=("--cluster", "bench", "--loop", bench.loop), environment=_SETTINGS
+            directory,
+            count=bench.local,
+            options=("--cluster", "bench", "--loop", bench.loop),
+            environment=_SETTINGS,
+            tls=bench.tls,
         )
         stack.callback(cluster.kill_all)
         proxy: LinkProxy | None = None
@@ -64,7 +69,9 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         await asyncio.to_thread(cluster.start)
         await asyncio.to_thread(cluster.wait_leader)
         databases = [
-            await stack.enter_async_context(connect(f"aegis://{cluster.endpoints}", timeout=WRITE_SECONDS))
+            await stack.enter_async_context(
+                connect(f"aegis://{cluster.endpoints}", timeout=WRITE_SECONDS, tls=cluster.tls)
+            )
             for _ in range(bench.clients)
         ]
         stream = _Stream(databases)

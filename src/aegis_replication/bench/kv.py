@@ -13,10 +13,12 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.admin import SetLease, encode_admin
+from aegis_replication.bench.crowd import crowd
 from aegis_replication.bench.leaders import find_leaders
 from aegis_replication.bench.load import LoadPlan, LoadResult
 from aegis_replication.errors import AegisError, ConfigError
 from aegis_replication.processes import Connection, LocalProcesses, ask_status, local_sharding
+from aegis_replication.transport.tls import Tls
 
 _MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
 _GENERATOR_BOUND = 0.8
@@ -37,6 +39,10 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
     reads: bool = False
     lease: bool = False  # let the leader answer reads by lease
     api: bool = False  # load through the client library instead of the bare protocol
+    tls: bool = False  # whether the nodes that are started require TLS
+    client_tls: Tls | None = None  # for `endpoints`
+    idle_connections: int = 0  # to the first leader, beside the load
+    slow_connections: int = 0
     loop: str = "auto"
     directory: Path | None = None
     allow_memory: bool = False
@@ -58,7 +64,7 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
         LocalProcesses(
-            Path(directory), count=bench.local, sharding=sharding, options=("--loop", bench.loop)
+            Path(directory), count=bench.local, sharding=sharding, tls=bench.tls, options=("--loop", bench.loop)
         ) as cluster,
     ):
         say(f"starting {bench.local} nodes under {directory}")
@@ -68,14 +74,14 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
             cluster.wait_at_rest()
         cluster.wait_caught_up()
         if bench.lease:
-            _switch_lease_on(cluster.nodes[cluster.wait_leader()].client_address)
+            _switch_lease_on(cluster.nodes[cluster.wait_leader()].client_address, cluster.tls)
         yield cluster
         cluster.stop()
 
 
-def _switch_lease_on(address: str) -> None:
+def _switch_lease_on(address: str, tls: Tls | None) -> None:
     body = encode_admin(SetLease(True))
-    with Connection(address) as connection:
+    with Connection(address, tls=tls) as connection:
         status, answer = connection.ask(wire.ADMIN, body)
         deadline = time.monotonic() + 10.0
         # What the members say of themselves may be on its way into the log still.
@@ -96,6 +102,12 @@ def _validate(bench: KvBench) -> None:
         raise ConfigError(f"value_bytes = {bench.value_bytes}: must be 8 or more (the value names its write); try 256")
     if bench.pipeline > 1000:
         raise ConfigError(f"pipeline = {bench.pipeline}: a session's window is 1,024 commands; try 16")
+    if not (0 <= bench.idle_connections <= 2000 and 0 <= bench.slow_connections <= 1000):
+        raise ConfigError("--idle-connections must be 0 to 2000, --slow-connections 0 to 1000: try 500 and 100")
+    if bench.tls and not bench.local and not bench.client_tls:
+        raise ConfigError("--tls with endpoints: name a certificate of that cluster with --tls-cert")
+    if bench.client_tls and bench.local:
+        raise ConfigError("--tls-cert is for --endpoints: say --tls, and local nodes get certificates of their own")
     if bench.lease and not bench.local:
         raise ConfigError("lease with endpoints: switch it on there first, with `aegis cluster lease on`")
     if bench.shards is not None and not bench.local:
@@ -110,9 +122,10 @@ def measure(
     bench: KvBench, cluster: LocalProcesses | None, say: Callable[[str], None] = lambda _: None
 ) -> dict[str, Any]:
     """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
-    leaders = find_leaders(cluster.endpoints.split(",") if cluster else bench.endpoints)
+    tls = cluster.tls if cluster else bench.client_tls
+    leaders = find_leaders(cluster.endpoints.split(",") if cluster else bench.endpoints, tls)
     address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
-    before, terms_before = ask_status(address), leaders.total("term")
+    before, terms_before = ask_status(address, tls=tls), leaders.total("term")
     filesystem = before["disk"]["filesystem"]
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
         raise ConfigError(f"the data directory is on {filesystem}, which keeps nothing: name one on a disk with --data")
@@ -127,12 +140,21 @@ def measure(
         reads=bench.reads,
     )
     say(f"loading {f'{shards} shards' if shards else address} with {bench.clients} clients for {bench.seconds:g} s")
-    load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
-    after = ask_status(address)
+    with crowd(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
+        load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
+        resident = {name: node.resident_bytes() for name, node in cluster.nodes.items()} if cluster else {}
+    after = ask_status(address, tls=tls)
     if load.keys_wrong:
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
     elections = leaders.total("term") - terms_before
-    return {**_figures(bench, load, cpu, before, after), "elections": elections, "shards": shards}
+    return {
+        **_figures(bench, load, cpu, before, after),
+        "elections": elections,
+        "shards": shards,
+        "tls": tls is not None,
+        "resident_bytes": max(resident.values(), default=None),
+        "resident_bytes_by_node": resident,
+    }
 
 
 def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) -> tuple[LoadResult, dict[str, float]]:
@@ -174,6 +196,8 @@ def _figures(
         "seconds": round(load.seconds, 3),
         "clients": bench.clients,
         "pipeline": bench.pipeline,
+        "idle_connections": bench.idle_connections,
+        "slow_connections": bench.slow_connections,
         "through": "client library" if bench.api else "wire protocol",
         "value_bytes": bench.value_bytes,
         "p50_ms": load.p50_ms,

@@ -7,11 +7,12 @@ from typing import Any
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.errors import AegisError, ConfigError
+from aegis_replication.errors import ConfigError, ProtocolError, Unavailable
 from aegis_replication.ids import DATA_GROUP, GroupId
 from aegis_replication.management import Routes
 from aegis_replication.processes import Connection, ask_status
 from aegis_replication.shard.map import Shard, ShardMap, Strategy
+from aegis_replication.transport.tls import Tls
 
 
 class Leaders(msgspec.Struct, frozen=True):
@@ -20,6 +21,12 @@ class Leaders(msgspec.Struct, frozen=True):
     addresses: dict[GroupId, str]  # where clients connect to each group's leader
     strategy: Strategy = "range"
     shards: tuple[Shard, ...] = (Shard(DATA_GROUP),)
+    tls_files: tuple[str, str, str] | None = None  # as text, which can be sent to a generator's process
+
+    @property
+    def tls(self) -> Tls | None:
+        """The TLS settings with which the leaders are reached."""
+        return Tls(*self.tls_files) if self.tls_files else None
 
     @property
     def is_sharded(self) -> bool:
@@ -41,16 +48,19 @@ class Leaders(msgspec.Struct, frozen=True):
 
     def total(self, field: str) -> int:
         """Ask the leaders for their status, and return the sum of one figure over all groups."""
-        groups = {address: ask_status(address, timeout=30.0)["groups"] for address in set(self.addresses.values())}
+        groups = {
+            address: ask_status(address, timeout=30.0, tls=self.tls)["groups"]
+            for address in set(self.addresses.values())
+        }
         return sum(groups[address].get(str(group), {}).get(field, 0) for group, address in self.addresses.items())
 
 
-def find_leaders(endpoints: Iterable[str]) -> Leaders:
+def find_leaders(endpoints: Iterable[str], tls: Tls | None = None) -> Leaders:
     """Return who leads each group. Raises ConfigError if one of the leaders isn't among `endpoints`."""
     groups: dict[str, dict[str, Any]] = {endpoint: {} for endpoint in endpoints}
     for endpoint in groups:
-        with suppress(AegisError):
-            groups[endpoint] = ask_status(endpoint)["groups"]
+        with suppress(Unavailable, ProtocolError):
+            groups[endpoint] = ask_status(endpoint, tls=tls)["groups"]
     claims = sorted(
         (replica["term"], int(group), endpoint)
         for endpoint, replicas in groups.items()
@@ -58,17 +68,20 @@ def find_leaders(endpoints: Iterable[str]) -> Leaders:
         if replica["role"] == "leader"
     )
     addresses = {group: endpoint for _, group, endpoint in claims}  # the highest term counts
+    files = (str(tls.cert), str(tls.key), str(tls.ca)) if tls else None
     if DATA_GROUP in addresses:
-        return Leaders({DATA_GROUP: addresses[DATA_GROUP]})
-    routes = _ask_routes(addresses[min(addresses)]) if addresses else None
+        return Leaders({DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files)
+    routes = _ask_routes(addresses[min(addresses)], tls) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
         whose = " of some shards" if addresses else ""
         raise ConfigError(f"no leader{whose} among {', '.join(groups)}: name the endpoints of all nodes")
-    return Leaders({shard.id: addresses[shard.id] for shard in routes.shards}, routes.strategy, tuple(routes.shards))
+    return Leaders(
+        {shard.id: addresses[shard.id] for shard in routes.shards}, routes.strategy, tuple(routes.shards), files
+    )
 
 
-def _ask_routes(address: str) -> Routes | None:
+def _ask_routes(address: str, tls: Tls | None) -> Routes | None:
     """Return the shard map of the node at `address`; None if it knows none yet."""
-    with Connection(address) as connection:
+    with Connection(address, tls=tls) as connection:
         status, answer = connection.ask(wire.ROUTES)
     return msgspec.convert(answer, Routes) if status == wire.OK else None

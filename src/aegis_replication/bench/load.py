@@ -8,6 +8,7 @@ of each key is known, and is read back at the end.
 
 import gc
 import select
+import ssl
 import sys
 import time
 from array import array
@@ -22,6 +23,7 @@ from aegis_replication.bench.leaders import Leaders
 from aegis_replication.processes import Connection
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
+from aegis_replication.transport.tls import Tls
 
 _KEY_DIGITS = 12
 _REPLY_HEAD_BYTES = 14
@@ -105,9 +107,9 @@ class _Link:
 
     __slots__ = ("buffer", "client", "connection", "packets", "socket", "unsent")
 
-    def __init__(self, client: "_Client", address: str) -> None:
+    def __init__(self, client: "_Client", address: str, tls: Tls | None) -> None:
         self.client = client
-        self.connection = Connection(address, timeout=10.0)
+        self.connection = Connection(address, timeout=10.0, tls=tls)
         self.socket = self.connection.socket
         self.buffer = b""
         self.packets: list[bytes] = []  # requests that are made, to be sent together
@@ -122,7 +124,7 @@ class _Client:
     def __init__(self, number: int, plan: LoadPlan, shards: ShardMap) -> None:
         self.session = token_bytes(16)
         addresses = plan.leaders.addresses
-        self.links = {address: _Link(self, address) for address in set(addresses.values())}
+        self.links = {address: _Link(self, address, plan.leaders.tls) for address in set(addresses.values())}
         routes = {each.id: (self.links[addresses[each.id]], _Template(plan, self.session, each)) for each in shards}
         share = max(plan.keys // plan.clients, 1)
         self.keys = [f"{number * share + i:0{_KEY_DIGITS}d}".encode() for i in range(share)]
@@ -228,7 +230,7 @@ class Load:
         """Send what the socket takes; says whether that is all. Of large values it seldom is."""
         try:
             sent = link.socket.send(link.unsent)
-        except BlockingIOError:
+        except (BlockingIOError, ssl.SSLWantWriteError):
             return False
         link.unsent = link.unsent[sent:]
         return not link.unsent
@@ -242,7 +244,10 @@ class Load:
 
     def _receive(self, link: _Link) -> None:
         """Take the replies that have come."""
-        client, data = link.client, link.socket.recv(1 << 18)
+        try:
+            client, data = link.client, link.socket.recv(1 << 18)
+        except ssl.SSLWantReadError:  # only a part of a record has come
+            return
         if not data:
             raise SystemExit("the node closed a connection under load")
         if link.buffer:
@@ -312,7 +317,9 @@ class Load:
         for key in keys:
             by_shard.setdefault(self.shards.shard_for_key(key), []).append(key)
         for shard, own in by_shard.items():
-            with Connection(self.plan.leaders.addresses[shard.id], timeout=30.0) as connection:
+            with Connection(
+                self.plan.leaders.addresses[shard.id], timeout=30.0, tls=self.plan.leaders.tls
+            ) as connection:
                 for first in range(0, len(own), size):
                     yield connection, shard, own[first : first + size]
 

@@ -38,7 +38,7 @@ def _leave_idle(
     bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Ask the nodes nothing for a while. Returns the share of a core that each has used, and further figures."""
-    leaders = find_leaders(cluster.endpoints.split(","))
+    leaders = find_leaders(cluster.endpoints.split(","), cluster.tls)
     terms = leaders.total("term")
     say(f"leaving {bench.shards} shards idle for {bench.seconds:g} s")
     time.sleep(bench.warmup_seconds)

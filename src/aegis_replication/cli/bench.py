@@ -13,6 +13,7 @@ from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
+from aegis_replication.transport.tls import Tls
 
 app = App(
     name="bench",
@@ -37,6 +38,8 @@ _COLUMNS = (
     "max_ms",
     "server_cpu_s_per_1000",
     "generator_cpu",
+    "resident_bytes",
+    "tls",
     "errors",
     "elections",
     "keys_read_back",
@@ -56,6 +59,7 @@ _COLUMNS = (
         "aegis bench kv --local 3 --reads",
         "aegis bench kv --local 3 --reads --lease",
         "aegis bench kv --local 3 --api",
+        "aegis bench kv --local 3 --tls --idle-connections 500 --slow-connections 100",
         "aegis bench kv --endpoints 10.0.0.1:7480,10.0.0.2:7480,10.0.0.3:7480",
     )
 )
@@ -73,6 +77,12 @@ def kv(
     reads: Annotated[bool, Parameter(negative=())] = False,
     lease: Annotated[bool, Parameter(negative=())] = False,
     api: Annotated[bool, Parameter(negative=())] = False,
+    tls: Annotated[bool, Parameter(negative=())] = False,
+    tls_cert: str = "",
+    tls_key: str = "",
+    tls_ca: str = "",
+    idle_connections: int = 0,
+    slow_connections: int = 0,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
     allow_memory: Annotated[bool, Parameter(negative=())] = False,
@@ -81,7 +91,8 @@ def kv(
     """Load a cluster from one process that speaks the wire protocol itself, in a closed loop.
 
     Every write is on the disks of a majority before it is answered, and the last acknowledged value of every key is
-    read back at the end. CPU seconds are those of all local nodes together.
+    read back at the end. CPU seconds are those of all local nodes together. resident_bytes is the memory of the
+    largest one at the end.
 
     Parameters
     ----------
@@ -110,6 +121,18 @@ def kv(
         Switch leases on first, on the nodes started for it.
     api
         Through the client library (one client, --clients tasks) instead of the bare protocol.
+    tls
+        Let the nodes require TLS, with certificates that are made for them.
+    tls_cert
+        With --endpoints: connect with TLS and show this certificate.
+    tls_key
+        The private key; else the .key file beside --tls-cert.
+    tls_ca
+        The trusted authorities; else ca.crt beside --tls-cert.
+    idle_connections
+        Keep so many silent connections to the leader beside the load.
+    slow_connections
+        Keep so many that send two bytes a second, and come back when the node closes them.
     loop
         The nodes' event loop.
     data
@@ -130,6 +153,10 @@ def kv(
         reads=reads,
         lease=lease,
         api=api,
+        tls=tls,
+        client_tls=Tls(tls_cert, tls_key, tls_ca) if tls_cert or tls_key or tls_ca else None,
+        idle_connections=idle_connections,
+        slow_connections=slow_connections,
         loop=loop,
         directory=data,
         allow_memory=allow_memory,
@@ -158,6 +185,7 @@ def failover(
     how: Literal["kill", "stop", "blackhole"] = "kill",
     clients: int = 4,
     seed: int = 0,
+    tls: Annotated[bool, Parameter(negative=())] = False,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
     format: Format = FORMAT,
@@ -180,12 +208,14 @@ def failover(
         Connections that write.
     seed
         Draws the moments.
+    tls
+        Let the nodes require TLS, with certificates that are made for them.
     loop
         The nodes' event loop.
     data
         Where the nodes' directories are made, and removed again; else the system's directory for such things.
     """
-    bench = FailoverBench(local=local, rounds=rounds, how=how, clients=clients, seed=seed, loop=loop)
+    bench = FailoverBench(local=local, rounds=rounds, how=how, clients=clients, seed=seed, tls=tls, loop=loop)
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=data, ignore_cleanup_errors=True) as directory:
         figures = run(run_failover(bench, Path(directory), say), "auto")
     columns = [name for name in figures if name != "runs"] if format.output == "table" else []
@@ -203,6 +233,7 @@ def shards(
     local: int = 3,
     seconds: float = 10.0,
     warmup_seconds: float = 2.0,
+    tls: Annotated[bool, Parameter(negative=())] = False,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
     format: Format = FORMAT,
@@ -223,13 +254,15 @@ def shards(
         Measured time, after the warm-up.
     warmup_seconds
         Not measured.
+    tls
+        Let the nodes require TLS, with certificates that are made for them.
     loop
         The nodes' event loop.
     data
         Where the nodes' directories are made, and removed again; else the system's directory for such things.
     """
     bench = KvBench(
-        local=local, shards=groups, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data
+        local=local, shards=groups, tls=tls, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data
     )
     figures = run_shards(bench, say, is_idle=idle)
     print_record(figures, format.output)

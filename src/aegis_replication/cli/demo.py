@@ -35,6 +35,7 @@ app = App(
         "aegis demo start n1",
         "aegis demo --check         # the proof; exit code 0 only if nothing was lost",
         "aegis demo --check -o json",
+        "aegis demo --check --tls",
         "aegis demo --shards 16",
         "aegis demo --shards 16 --add 1 --check",
         "aegis demo --nodes 5 --shards 16 --lose n2 --check",
@@ -54,6 +55,7 @@ def demo(
     shards: int | None = None,
     add: int = 0,
     lose: str | None = None,
+    tls: Annotated[bool, Parameter(negative=())] = False,
     data: Path | None = None,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     format: Format = FORMAT,
@@ -76,6 +78,8 @@ def demo(
         With --shards and --check: so many nodes join under load, and get their share.
     lose
         With --shards and --check: this node is killed for good, and its replicas are made anew.
+    tls
+        Let the nodes require TLS, with certificates that are made for them.
     data
         Where the nodes' directories are made, and kept; else a temporary directory that is removed afterwards.
     loop
@@ -92,7 +96,7 @@ def demo(
     http = can_serve_http() and not check
     with (
         _directory(data) as directory,
-        demo_cluster(directory, nodes=nodes, shards=shards, loop=loop, http=http) as cluster,
+        demo_cluster(directory, nodes=nodes, shards=shards, loop=loop, http=http, tls=tls) as cluster,
     ):
         if check:
             with progress() as shown:
@@ -170,13 +174,19 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     say(f"ready in {seconds:.1f} s (elected {leader}, term {term})")
     first = next(iter(cluster.nodes.values())).client_address
     where = "" if first == DEFAULT_ENDPOINTS else f"export AEGIS_ENDPOINTS={cluster.endpoints}; "
+    curl, tls = "curl -s http", ""
+    if cluster.tls:
+        cert = Path(cluster.tls.cert).absolute()
+        where += f"export AEGIS_TLS_CERT={cert}; "
+        curl = f"curl -s --cacert {cert.with_name('ca.crt')} --cert {cert} --key {cert.with_suffix('.key')} https"
+        tls = f', tls=aegis.Tls("{cert}")'
     say(f"  shell    {where}aegis kv put hello world && aegis kv get hello")
     say("           aegis status")
     if cluster.sharding:
         say("  shards   aegis shard map      (and aegis shard lookup hello, aegis node drain n1)")
     if http_addresses:
-        say(f"  probes   curl -s http://{http_addresses[0]}/readyz      (and /livez, /metrics, /v1/status)")
-    say(f'  python   async with aegis.connect("aegis://{cluster.endpoints}") as db: await db.get("hello")')
+        say(f"  probes   {curl}://{http_addresses[0]}/readyz      (and /livez, /metrics, /v1/status)")
+    say(f'  python   async with aegis.connect("aegis://{cluster.endpoints}"{tls}) as db: await db.get("hello")')
     say(f"try:  aegis demo kill {leader}   (your writes go on)          Ctrl-C stops{_removes(cluster)}")
 
 

@@ -54,6 +54,7 @@ _COMMANDS = {
     "snapshot": ("snapshot:app", "Look into snapshots and backups; restore a backup."),
     "wal": ("wal:app", "Look into the log of a stopped node."),
     "ring": ("ring:app", "Plan where keys live, without a cluster."),
+    "cert": ("cert:app", "Make the certificates for TLS."),
     "config": ("config:app", "Show, check or begin a configuration file."),
     "completion": ("completion:app", "Print the script that completes words in a shell."),
     "version": ("version:app", "Versions of this program and of what it runs on."),

@@ -18,7 +18,7 @@ _SHARDED_NODES_MAX = 9
 
 
 def demo_cluster(
-    directory: Path, *, nodes: int, shards: int | None = None, loop: str = "auto", http: bool = False
+    directory: Path, *, nodes: int, shards: int | None = None, loop: str = "auto", http: bool = False, tls: bool = False
 ) -> LocalProcesses:
     """The processes of a demo, not started; a directory that held one before gives it its ports again.
 
@@ -40,6 +40,7 @@ def demo_cluster(
         count=nodes,
         ports=ports,
         sharding=sharding,
+        tls=tls,
         http_ports=[port + _HTTP for port in ports[::2]] if http else (),
         options=("--loop", loop, "--cluster", "demo"),
     )

@@ -6,6 +6,7 @@ byte, hide a connection from its port's limits until the handshake is over, and 
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import Callable
 from itertools import islice
@@ -24,6 +25,7 @@ _RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
 _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
 # The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
 _TLS_STARTS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
+_NO_TLS: Final = "no answer to TLS, as from a node without --tls-cert"
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -60,8 +62,23 @@ async def open_connection(
         if layer.failure or layer.was_answered:
             raise layer.failure or ConnectionError("closed during the TLS handshake")
         if credentials.is_required:
-            raise ConnectionError("no answer to TLS, as from a node without --tls-cert")
+            raise ConnectionError(_NO_TLS)
     return (await loop.create_connection(factory, host, port))[1]
+
+
+def wrap_blocking(plain: socket.socket, credentials: Credentials) -> tuple[ssl.SSLSocket, Certified | None]:
+    """Shake hands on a blocking socket to a node; return it encrypted, and who the node is. Raises OSError, Refused."""
+    try:
+        wrapped = credentials.current().dialing.wrap_socket(plain)
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
+        raise ConnectionError(_NO_TLS) from None
+    except ssl.SSLError as error:
+        raise explain_failure(error) from None
+    certified = _read_peer(wrapped)
+    if reason := node_mismatch(certified):
+        wrapped.close()
+        raise Refused(f"TLS: {reason}")
+    return wrapped, certified
 
 
 def with_tls(
@@ -150,9 +167,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
             return False
         finally:
             self._flush()
-        with contextlib.suppress(ValueError):  # a certificate with undecodable text names nobody
-            certificate: dict[str, Any] = self._tls.getpeercert() or {}
-            self.certified = read_certified(certificate.get("subject", ()))
+        self.certified = _read_peer(self._tls)
         return True
 
     def _flush(self) -> None:
@@ -178,7 +193,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
                 self.protocol.data_received(b"".join(parts))
             self.close()
         except ssl.SSLError as error:
-            self.failure = _failure(error)
+            self.failure = explain_failure(error)
             self._socket.abort()
         else:
             if parts:
@@ -194,7 +209,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
                 self._tls.write(data[start : start + _SLICE_BYTES])
                 parts.append(self._outgoing.read())
         except ssl.SSLError as error:
-            self.failure = _failure(error)
+            self.failure = explain_failure(error)
             self._socket.abort()
         else:
             self._socket.write(b"".join(parts))
@@ -275,7 +290,7 @@ class _Dialed(_Layer):
             if reason := node_mismatch(self.certified, self._node):
                 self.failure = Refused(f"TLS: {reason}")
         except ssl.SSLError as error:
-            self.failure = _failure(error)
+            self.failure = explain_failure(error)
         self.is_decided.set()
         if self.failure:
             self._socket.close()
@@ -340,7 +355,7 @@ class _Accepted(_Layer):
             self.is_encrypted = self._shake_hands()
         except ssl.SSLError as error:
             # The caller closes, or the port's deadline does: a close from here could overtake the alert as a reset.
-            self._refuse(_failure(error))
+            self._refuse(explain_failure(error))
         if self.is_encrypted:
             self._acceptor.forget(self)
             self._send_early()
@@ -380,7 +395,16 @@ class _Accepted(_Layer):
         protocol.connection_lost(error)
 
 
-def _failure(error: ssl.SSLError) -> Exception:
+def _read_peer(tls: ssl.SSLObject | ssl.SSLSocket) -> Certified | None:
+    """Return the name and role in the other side's verified certificate; None without them."""
+    try:
+        certificate: dict[str, Any] = tls.getpeercert() or {}
+    except (ValueError, ssl.SSLError):  # text in it can't be decoded
+        return None
+    return read_certified(certificate.get("subject", ()))
+
+
+def explain_failure(error: ssl.SSLError) -> Exception:
     """Return Refused for an error that lasts until somebody changes a certificate or setting; else ConnectionError."""
     reason = ssl_reason(error)
     if isinstance(error, ssl.SSLCertVerificationError):

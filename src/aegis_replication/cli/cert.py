@@ -1,0 +1,97 @@
+"""The commands of `aegis cert`: make an authority, and certificates for nodes and clients.
+
+The authority is imported where it is used, so that help and completion work without the extra "cert".
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from cyclopts import App, Parameter
+
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import print_rows, say
+from aegis_replication.errors import InvalidArgument
+
+app = App(
+    name="cert",
+    help="Make the certificates for TLS.",
+    help_epilogue=examples("aegis cert init", "aegis cert node n1 n2 n3", "aegis cert client alice"),
+)
+
+_DIRECTORY = Path("certs")
+Directory = Annotated[Path, Parameter(name="--dir", help="The directory of the authority and its certificates.")]
+Days = Annotated[int, Parameter(help="For how many days it is valid.")]
+Renew = Annotated[bool, Parameter(negative=(), help="Replace a certificate and key that exist.")]
+
+
+@app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
+def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
+    """Make the authority of one cluster: ca.crt, which nodes and clients trust, and ca.key, which signs."""
+    from aegis_replication.certificates import Authority
+
+    made = Authority.create(directory, days=days).own
+    _print([made.row()], format)
+    say(f"aegis: keep {made.key} away from nodes and clients: whoever has it can speak as any of them")
+
+
+@app.command(help_epilogue=examples("aegis cert node n1 n2 n3", "aegis cert node n1 --hosts db1.lan,10.0.0.1 --renew"))
+def node(
+    *names: str,
+    hosts: str = "",
+    directory: Directory = _DIRECTORY,
+    days: Days = 365,
+    renew: Renew = False,
+    format: Format = FORMAT,
+) -> None:
+    """Make NAME.crt and NAME.key for each node. A node needs these two and ca.crt.
+
+    Parameters
+    ----------
+    names
+        The nodes' names, as in `aegis node start --name`.
+    hosts
+        Host names and IP addresses beside loopback, with commas between. Only HTTPS clients, such as Prometheus, check
+        them. --renew keeps the former ones unless this is given.
+    """
+    listed = [host.strip() for host in hosts.split(",") if host.strip()]
+    _print(_issue("node", names, directory, days, renew=renew, hosts=listed), format)
+
+
+@app.command(help_epilogue=examples("aegis cert client alice", "aegis status --tls-cert certs/alice.crt"))
+def client(
+    *names: str, directory: Directory = _DIRECTORY, days: Days = 365, renew: Renew = False, format: Format = FORMAT
+) -> None:
+    """Make NAME.crt and NAME.key for each client. A client needs these two and ca.crt.
+
+    Parameters
+    ----------
+    names
+        The users' names.
+    """
+    _print(_issue("client", names, directory, days, renew=renew), format)
+
+
+def _issue(
+    role: Literal["node", "client"],
+    names: Sequence[str],
+    directory: Path,
+    days: int,
+    *,
+    renew: bool,
+    hosts: Sequence[str] = (),
+) -> list[dict[str, Any]]:
+    """Issue a certificate for each name, and return their rows. If one of the names is refused, nothing is written."""
+    from aegis_replication.certificates import Authority
+
+    if not names:
+        raise InvalidArgument(f"no name is given: say `aegis cert {role} NAME`")
+    authority = Authority(directory)
+    for name in names:
+        authority.check_name(role, name, renew=renew)
+    return [authority.issue(role, name, hosts=hosts, days=days, renew=renew).row() for name in dict.fromkeys(names)]
+
+
+def _print(rows: list[dict[str, Any]], format: Format) -> None:
+    """Print one row for each certificate."""
+    print_rows(rows, format.output, columns=list(rows[0]))
