@@ -169,6 +169,27 @@ groups:
             A write waits for a majority of flushes. Near the shortest election timeout (150 ms by default) leaders step
             down because of it. Something else uses the disk, or it is about to fail.
 
+      - alert: AegisCertificateExpires
+        expr: aegis_tls_expiry_timestamp_seconds - time() < 21 * 86400
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }}: the {{ $labels.certificate }} certificate expires in {{ $value | humanizeDuration }}"
+          description: >-
+            From then on no new connection with this node succeeds, and it can't start. Renew it with `aegis cert node
+            NAME --renew` and copy the files; docs/security.md says how an authority is replaced.
+
+      - alert: AegisCertificateNotLoaded
+        expr: aegis_tls_reload_failed == 1
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} can't use its changed certificate files"
+          description: >-
+            The node goes on with the former ones, but its next start would fail. Its log names the file and the reason.
+
       - alert: AegisLoopLag
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(aegis_loop_lag_seconds_bucket[5m]))) > 0.05
         for: 10m

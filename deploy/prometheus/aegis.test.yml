@@ -5,6 +5,22 @@ rule_files:
 evaluation_interval: 15s
 
 tests:
+  - interval: 1m
+    input_series:
+      # The node's certificate has ten days left, the authority's a hundred.
+      - series: 'aegis_tls_expiry_timestamp_seconds{job="orders", instance="n1", certificate="node"}'
+        values: "864000x20"
+      - series: 'aegis_tls_expiry_timestamp_seconds{job="orders", instance="n1", certificate="authority"}'
+        values: "8640000x20"
+      - series: 'aegis_tls_reload_failed{job="orders", instance="n1"}'
+        values: "1x20"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="AegisCertificateExpires"}', value: 1}
+          - {labels: '{alertname="AegisCertificateNotLoaded"}', value: 1}
+
   - interval: 15s
     input_series:
       # n1 leads until minute 1, then nobody does, and n2 knows it a little later.

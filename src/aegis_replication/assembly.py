@@ -106,7 +106,11 @@ async def make_node(config: NodeConfig) -> Node:
                 own,
                 listen=clients,
                 peer_address=config.peer_listen,
-                limits=port_limits(config.raft.max_uncommitted_bytes),
+                limits=port_limits(
+                    config.raft.max_uncommitted_bytes,
+                    connections=config.limits.connections,
+                    connections_per_address=config.limits.connections_per_address,
+                ),
                 credentials=credentials,
             )
         ],
@@ -193,7 +197,7 @@ def make_http_port(
     Raises ConfigError, which names the `setting`, when a package that it needs isn't installed.
     """
     with _importing_http(setting, listen):
-        from aegis_replication.admin_http.figures import client_figures, http_figures, peer_figures
+        from aegis_replication.admin_http.figures import client_figures, http_figures, peer_figures, tls_figures
         from aegis_replication.admin_http.metrics import Source, metrics_page
         from aegis_replication.admin_http.pages import pages
         from aegis_replication.admin_http.port import HttpPort
@@ -203,6 +207,8 @@ def make_http_port(
         sources.append(partial(peer_figures, node.peer_transport))
     sources.extend([partial(client_figures, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
     made.guard = lambda: node.guard if node.has_started else None
+    if credentials:
+        sources.append(partial(tls_figures, credentials))
     made.pages = pages(node, metrics_page(sources))
     return made
 

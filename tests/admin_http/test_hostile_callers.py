@@ -289,7 +289,7 @@ def test_a_flood_of_nonsense_is_one_log_line_and_forges_none(caplog: pytest.LogC
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
-        async with client_port(limits=HttpLimits(connections=100)) as opened:
+        async with client_port(limits=HttpLimits(connections=100, connections_per_address=100)) as opened:
             callers = [Caller(opened) for _ in range(50)]
 
             for caller in callers:

@@ -178,7 +178,7 @@ async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, l
     )
     host, _, port = node.http_address.rpartition(":")
     with contextlib.ExitStack() as held:
-        for _ in range(64):
+        for _ in range(36):  # a few more than one address may have
             held.enter_context(socket.create_connection((host, int(port)), timeout=HUNG_SECONDS))
         surplus = await asyncio.to_thread(answer_to, b"", node)
 

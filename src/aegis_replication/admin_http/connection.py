@@ -24,6 +24,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
     """What one caller, and all of them together, may take."""
 
     connections: int = 64
+    connections_per_address: int = 32  # so that one machine can't keep probes and monitors out
     surplus: int = 16  # callers above that who are told so at a time; the others are closed without a word
     head_bytes: int = 8192  # of a request line and its headers
     head_seconds: float = 5.0  # from a connection's beginning, or a request's first byte, to the end of its head

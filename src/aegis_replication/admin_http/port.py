@@ -98,10 +98,17 @@ class HttpPort:
         return asyncio.StreamReaderProtocol(reader, self._on_connected)
 
     def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve a new connection, or turn it away if there are too many."""
+        """Serve a new connection, or turn it away if there are too many in all, or from its address."""
         in_children(writer.transport, close_copy)
         connection = HttpConnection(self, reader, writer)
-        surplus = len(self.connections) - self.limits.connections
+        alike = sum(each.remote == connection.remote for each in self.connections)
+        surplus, limit = max(
+            (len(self.connections) - self.limits.connections, f"{self.limits.connections} connections here"),
+            (
+                alike - self.limits.connections_per_address,
+                f"{self.limits.connections_per_address} connections from you",
+            ),
+        )
         if surplus >= 0:
             self.count_refusal("surplus")
             self.report.log_change("surplus", f"turned {connection.remote} away: {len(self.connections)} connections")
@@ -110,7 +117,7 @@ class HttpPort:
             return
         self.connections.add(connection)
         if surplus >= 0:
-            reason = f"{self.node} has {self.limits.connections} connections here, its limit: close some, or come later"
+            reason = f"{self.node} has {limit}, its limit: close some, or come later"
             connection.start(error(503, reason, ("Retry-After", "5")))
         else:
             connection.start(None)

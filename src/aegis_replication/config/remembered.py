@@ -35,6 +35,8 @@ def remember_address(config: NodeConfig) -> None:
     path = Path(config.node.data, FILE_NAME)
     aside = path.with_suffix(".tmp")
     with contextlib.suppress(OSError):
+        aside.unlink(missing_ok=True)
+        aside.touch(0o600, exist_ok=False)
         with aside.open("wb") as file:
             file.write(msgspec.json.encode(told) + b"\n")
             file.flush()

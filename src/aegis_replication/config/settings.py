@@ -160,9 +160,15 @@ class TransportSection(_Section, frozen=True):
 
 
 class LimitsSection(_Section, frozen=True):
-    """[limits]: how large things may be."""
+    """[limits]: how large things may be, and how many."""
 
     value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=8 * 1024 * 1024)] = 1024 * 1024
+    connections: Annotated[
+        int, _unit("connections", "of all clients; fewer if open files are short", ge=1, le=1_000_000)
+    ] = 8192
+    connections_per_address: Annotated[
+        int, _unit("connections", "of clients from one IP address", ge=1, le=1_000_000)
+    ] = 4096
 
 
 SECTIONS: Final[dict[str, type[_Section]]] = {

@@ -111,6 +111,9 @@ METRICS: Final = (
     _gauge("door_connections", "connections now", "door"),
     _counter("door_requests", "requests that came", "door"),
     _counter("door_connections_closed", "ended here: refused, surplus, garbage, late, stalled", "door", "reason"),
+    _gauge("tls_expiry_timestamp_seconds", "when a certificate in use expires: node, authority", "certificate"),
+    _gauge("tls_reload_failed", "1 while changed certificate files can't be used"),
+    _gauge("tls_plain_connections", "accepted connections without TLS now: clients, peers", "door"),
     _counter("http_requests", "answers of the port for HTTP, by path and status", "path", "code"),
 )
 """In the order of docs/metrics.md."""

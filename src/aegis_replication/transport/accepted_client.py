@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections import Counter
+from functools import cache
 from typing import Final, Protocol
 
 import msgspec
@@ -19,14 +20,19 @@ from aegis_replication.transport.sockets import as_transport, remote_address, tu
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import (
+    ADMIN,
+    BACKUP,
     LENGTH,
     LIMIT_EXCEEDED,
+    MANAGE,
     OK,
     PING,
     REFUSED_FOR_GOOD,
     REFUSED_WHEN_FULL,
     REQUEST_KINDS,
     REQUEST_START,
+    ROUTES,
+    STATUS,
     UNKNOWN,
     Hello,
     Request,
@@ -37,7 +43,9 @@ from aegis_replication.wire import (
 )
 
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
+SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
 
+_SMALL_KINDS: Final = frozenset((STATUS, ADMIN, BACKUP, ROUTES, MANAGE))
 _HEAD_BYTES: Final = REQUEST_START.size
 _SMALLEST: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
 _NIL: Final = msgspec.msgpack.encode(None)
@@ -98,6 +106,13 @@ class AcceptingPort(Protocol):
         """Forget a connection."""
 
 
+@cache
+def _sizes_by_kind(request_bytes: int) -> dict[int, int]:
+    """Return the largest length of each kind of request, on a port that takes up to `request_bytes`."""
+    small = min(SMALL_REQUEST_BYTES, request_bytes)
+    return {kind: small if kind in _SMALL_KINDS else request_bytes for kind in REQUEST_KINDS}
+
+
 class AcceptedClient(WatchedProtocol):
     """One connection, from its first byte to its last."""
 
@@ -114,6 +129,7 @@ class AcceptedClient(WatchedProtocol):
         "_port",
         "_queued_bytes",
         "_rest",
+        "_sizes_max",
         "_stalled_seconds",
         "certified",
         "remote",
@@ -131,6 +147,7 @@ class AcceptedClient(WatchedProtocol):
         self._rest = bytearray()  # the start of a packet that isn't complete yet
         self._needed = 0  # how long `_rest` must be before it can hold a whole packet
         self._packet_bytes_max = port.own.limits.request_bytes
+        self._sizes_max = _sizes_by_kind(self._packet_bytes_max)
         self._in_flight = 0  # requests handed over and not yet answered
         self._large = ClientShare(port.large, self)
         self._is_write_paused = False  # the client doesn't take its replies
@@ -230,12 +247,12 @@ class AcceptedClient(WatchedProtocol):
             rest.clear()
         # Everything that a request costs is in this loop, since it runs for each command that the cluster takes: so
         # there is no PacketBuffer here.
-        unpack, make, kinds, limit = REQUEST_START.unpack_from, tuple.__new__, REQUEST_KINDS, self._packet_bytes_max
+        unpack, make, limit_of = REQUEST_START.unpack_from, tuple.__new__, self._sizes_max.get
         requests: list[Request] = []
         position, end, error = 0, len(data), None
         while end - position >= _HEAD_BYTES:
             size, kind, group, request = unpack(data, position)
-            if not (_SMALLEST <= size <= limit and kind in kinds):
+            if not _SMALLEST <= size <= limit_of(kind, 0):
                 if kind == PING and size == _SMALLEST:
                     self.transport.write(encode_reply(request, OK, _NIL))
                     position += _HEAD_BYTES
@@ -268,14 +285,15 @@ class AcceptedClient(WatchedProtocol):
             (size,) = LENGTH.unpack_from(data, position)
             if not _SMALLEST <= size <= self._packet_bytes_max:
                 return self._refuse_head(size, PING, None)
-            self._needed = LENGTH.size + size
+            if len(data) - position >= _HEAD_BYTES:  # otherwise its kind is still to be checked
+                self._needed = LENGTH.size + size
         self._rest += memoryview(data)[position:]
         return None
 
     def _refuse_head(self, size: int, kind: int, request: int | None) -> Exception:
         """Return why a packet's head can't be that of a request. A client whose request is too large is told so."""
-        if size > self._packet_bytes_max:
-            error = LimitExceeded("a request", size, self._packet_bytes_max)
+        if size > (limit := self._sizes_max.get(kind, self._packet_bytes_max)):
+            error = LimitExceeded("a request", size, limit)
             if request is not None and kind in REQUEST_KINDS:
                 detail = (error.what, error.size, error.limit, error.unit)
                 self.transport.write(encode_reply(request, LIMIT_EXCEEDED, msgspec.msgpack.encode(detail)))

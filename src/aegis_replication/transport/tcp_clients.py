@@ -20,18 +20,20 @@ from aegis_replication.transport.tls_layer import with_tls
 from aegis_replication.wire import Hello
 
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
+# Strangers can hold so many more: clients that wait for their refusal, callers of the port for peers, and of HTTP.
+DESCRIPTORS_OF_STRANGERS: Final = 64 + 64 + 80
 SURPLUS_MAX: Final = 64  # callers above the limits that are told so at a time; the others are closed without a word
 
 _PORT_LIMITS: Final = PortLimits()
 
 
-def port_limits(uncommitted_bytes_max: int) -> PortLimits:
+def port_limits(uncommitted_bytes_max: int, **others: int) -> PortLimits:
     """Return the limits for a node that refuses commands beyond `uncommitted_bytes_max`.
 
-    They keep it from reading large requests that it would refuse.
+    They keep it from reading large requests that it would refuse. `others` set further fields of PortLimits.
     """
     fitting = min(_PORT_LIMITS.large_request_bytes, uncommitted_bytes_max // 2)
-    return msgspec.structs.replace(_PORT_LIMITS, large_request_bytes=fitting)
+    return msgspec.structs.replace(_PORT_LIMITS, large_request_bytes=fitting, **others)
 
 
 class PortStatistics(msgspec.Struct, frozen=True):
@@ -164,9 +166,9 @@ class TcpClientPort:
 
     def _find_surplus(self, address: str) -> str:
         """Return why one more connection from `address` is too many; "" when it isn't."""
-        connections_max = min(
-            self.limits.connections, max(16, (descriptors_max() - DESCRIPTORS_KEPT) // self.descriptors_each)
-        )
+        free = descriptors_max() - DESCRIPTORS_KEPT
+        fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
+        connections_max = min(self.limits.connections, max(16, fitting))
         if len(self.open_connections) - self.surplus_now >= connections_max:
             return f"{self.own.node} has {connections_max} connections, its limit: try another node, or later"
         if self._per_address[address] >= self.limits.connections_per_address:
