@@ -219,6 +219,13 @@ class Sandbox:
         await asyncio.sleep(0)
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Run the tests with hostile callers over gRPC too, in `make test-long`, unless they are marked `tcp_only`."""
+    is_hostile = metafunc.definition.path.name.startswith("test_hostile_") and "sandbox" in metafunc.fixturenames
+    if is_hostile and not metafunc.definition.get_closest_marker("tcp_only"):
+        metafunc.parametrize("transport_kind", ["tcp", pytest.param("grpc", marks=pytest.mark.long)])
+
+
 @pytest.fixture
 def transport_kind() -> TransportKind:
     """The transport of the sandbox's ports and strangers. A test may be parametrised with others."""

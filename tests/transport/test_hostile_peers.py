@@ -95,6 +95,7 @@ async def test_half_a_handshake_is_closed_after_its_deadline(sandbox: Any, until
     assert not transport.unidentified
 
 
+@pytest.mark.tcp_only
 async def test_a_handshake_cut_anywhere_leaves_nothing_behind(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
     whole = encode_hello(sandbox.own("n2", target="n1"))

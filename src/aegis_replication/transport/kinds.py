@@ -19,7 +19,8 @@ SCHEMES: Final[dict[str, TransportKind]] = {"": "tcp", "aegis": "tcp", "grpc": "
 
 HTTP2_START: Final = b"PRI "  # of a client's preface (RFC 9113 §3.4); as a length it is beyond any handshake's
 
-ONLY_TCP: Final = 'the node speaks TCP, not gRPC: connect with aegis://, or start it with [transport] kind = "grpc"'
+ONLY_TCP_START: Final = "the node speaks TCP"  # never change it: callers decide by it
+ONLY_TCP: Final = f'{ONLY_TCP_START}, not gRPC: connect with aegis://, or start it with [transport] kind = "grpc"'
 ONLY_GRPC: Final = 'the node speaks gRPC, not TCP: connect with grpc://, or start it with [transport] kind = "both"'
 
 _SETTINGS, _GOAWAY = 4, 7  # types of HTTP/2 frames

@@ -14,7 +14,16 @@ from aegis_replication.transport.grpc.messages import METHOD, SERVICE
 from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_target
 from aegis_replication.transport.grpc.runtime import OPTIONS, start_grpc
 from aegis_replication.transport.grpc.stream import ENDED, StreamTransport
-from aegis_replication.transport.kinds import ONLY_TCP, Connect, OnlyTcp, P, StreamCut, closing_streams, is_http2_answer
+from aegis_replication.transport.kinds import (
+    ONLY_TCP,
+    ONLY_TCP_START,
+    Connect,
+    OnlyTcp,
+    P,
+    StreamCut,
+    closing_streams,
+    is_http2_answer,
+)
 from aegis_replication.transport.reporting import quoted
 
 CLOSE_SECONDS: Final = 0.5  # for the other side to take the last bytes of a closed stream, and to end it
@@ -85,7 +94,7 @@ class _Outside(Relay):
 
     def _find_mismatch(self) -> Exception | None:
         """Return why the server's first bytes are no good; None if they are."""
-        if ONLY_TCP.encode() in self._first:
+        if ONLY_TCP_START.encode() in self._first:
             return OnlyTcp(ONLY_TCP)
         if not self._first:
             return self._error or ConnectionError("closed without an answer in HTTP/2, as by a program without gRPC")
@@ -117,7 +126,7 @@ class _DialedStream(StreamTransport):
             _running.add(self._task)
             self._task.add_done_callback(_running.discard)
             inside = await _accept_own(listener)
-        await self._loop.create_unix_connection(lambda: Relay(self._outside), sock=inside)
+        await self._outside.join(inside)
         await self._outside.wait_for_answer()
 
     def close(self) -> None:

@@ -12,10 +12,7 @@ BUFFER_BYTES: Final = 64 * 1024  # that wait for one connection, above which not
 
 
 class Relay(asyncio.Protocol):
-    """One of two connections that pass their bytes on to each other. Each is closed when the other has ended.
-
-    Make the first one without an argument, and the second one with the first, once that is connected.
-    """
+    """One of two connections that pass their bytes on to each other. Each is closed when the other has ended."""
 
     transport: asyncio.Transport
 
@@ -60,8 +57,19 @@ class Relay(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         """Close the other connection, once it has sent what waits."""
         self.ended.set()
-        if self._other is not None and not self._other.transport.is_closing():
+        if self._other is None or self._other.ended.is_set():
+            self._other = None  # nodes seldom collect cycles
+        elif not self._other.transport.is_closing():
             self._other.transport.close()
+
+    async def join(self, unix: socket.socket) -> "Relay":
+        """Make the connected socket `unix` the other connection, which owns it from now on, and return that."""
+        loop = asyncio.get_running_loop()
+        try:
+            return (await loop.create_unix_connection(lambda: Relay(self), sock=unix))[1]
+        finally:
+            if not isinstance(loop, asyncio.BaseEventLoop):
+                unix.detach()  # if uvloop has closed the descriptor already, the object would close it a second time
 
     def abort(self) -> None:
         """Close both connections at once."""

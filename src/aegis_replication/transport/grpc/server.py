@@ -108,7 +108,7 @@ class GrpcServer:
                 near = unless_connected.enter_context(bound_socket(connection.target))
                 near.connect(socket_address(self._target))  # a Unix socket connects at once, or not at all
                 unless_connected.pop_all()
-            _, inside = await asyncio.get_running_loop().create_unix_connection(lambda: Relay(connection), sock=near)
+            inside = await connection.join(near)
             await inside.ended.wait()
             await connection.ended.wait()
         except OSError:  # no descriptor is left: the caller dials again
