@@ -10,6 +10,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,20 +22,31 @@ import msgspec
 from aegis_replication import wire
 from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded, ProtocolError, Refused, Unavailable
 from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP, NodeId
+from aegis_replication.loop_thread import LoopThread
 from aegis_replication.management import Describe, ShardOverview, encode_management
 from aegis_replication.observability.rows import home_of
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.transport.kinds import (
+    TransportKind,
+    check_kind,
+    check_not_http2,
+    kind_of,
+    with_scheme,
+    without_scheme,
+)
 from aegis_replication.transport.names import NAMES
-from aegis_replication.transport.tls import Tls, load_credentials, node_mismatch
-from aegis_replication.transport.tls_layer import explain_failure, wrap_blocking
+from aegis_replication.transport.tls import Credentials, Tls, load_credentials, node_mismatch
+from aegis_replication.transport.tls_layer import certified_of, explain_failure, wrap_blocking
 
 _LOOPBACK = "127.0.0.1"
 _RESERVED_MAX = 100
 _reserved: deque[socket.socket] = deque()  # bound to ports of `free_ports`, so that no other program gets them
+_bridges = LoopThread("aegis-grpc")  # moves the bytes of connections over gRPC; started for the first one
+_bridges_lock = threading.Lock()
 
 
 class Connection:
-    """A blocking connection to a node's port for clients, with one request at a time.
+    """A blocking connection to a node's port for clients, with one request at a time; by gRPC to "grpc://host:port".
 
     `timeout` counts for the handshake as a whole, with the name lookup, and then for each request. Raises Unavailable
     when no node answers at `address`, ProtocolError when something else does, and Refused by a node of another
@@ -43,23 +55,31 @@ class Connection:
 
     def __init__(self, address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None) -> None:
         credentials, certified = load_credentials(tls), None
+        is_grpc = kind_of(address) == "grpc"
+        self._stream: Any = None  # the relay of a gRPC stream
         self._deadline = time.monotonic() + timeout
-        host, _, port = address.rpartition(":")
         try:
-            self.socket = self._connect(NAMES.find_within(host.strip("[]"), timeout), int(port))
+            if is_grpc:
+                self.socket, self._stream = _open_bridge(without_scheme(address), credentials, timeout)
+            else:
+                host, _, port = without_scheme(address).rpartition(":")
+                self.socket = self._connect(NAMES.find_within(host.strip("[]"), timeout), int(port))
+                self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
             raise Unavailable(f"no node answers at {address} ({error}): is it running there?") from None
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._received = bytearray()
         self._request = 0
         hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster)
         try:
-            if credentials:
+            if is_grpc:
+                certified = certified_of(self._stream.transport)
+            elif credentials:
                 self.socket, certified = wrap_blocking(self.socket, credentials)
             self.socket.sendall(wire.encode_hello(hello))
             try:
                 packet = self._read_packet()
             except LimitExceeded:
+                check_not_http2(self._received)
                 raise ProtocolError(f"{address} doesn't speak as a node does: is this port the right one?") from None
             self.hello = wire.decode_hello(packet[0], packet[1:])
             if self.hello.refusal:
@@ -68,7 +88,7 @@ class Connection:
                 raise Refused(f"{address}: TLS: {reason}")
         except OSError as error:
             self.close()
-            raise Unavailable(f"the node at {address} closed the connection ({error})") from None
+            raise Unavailable(f"the node at {address} closed the connection ({self._stream_error or error})") from None
         except AegisError:
             self.close()
             raise
@@ -78,6 +98,11 @@ class Connection:
     def _seconds_left(self) -> float:
         """Seconds until the deadline of the request that is under way."""
         return max(self._deadline - time.monotonic(), 0.001)  # a socket takes 0 for "don't wait"
+
+    @property
+    def _stream_error(self) -> str:
+        """The reason why the gRPC stream has broken; "" if none has."""
+        return str(self._stream.error or "") if self._stream else ""
 
     def _connect(self, addresses: Sequence[str], port: int) -> socket.socket:
         """Return a socket to the first address that answers. Raises OSError when none does."""
@@ -99,9 +124,9 @@ class Connection:
             except OSError as error:
                 if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
                     raise failure from None
-                raise Unavailable(f"the node gave no answer ({error})") from None
+                raise Unavailable(f"the node gave no answer ({self._stream_error or error})") from None
             if not data:
-                raise Unavailable("the node closed the connection")
+                raise Unavailable(self._stream_error or "the node closed the connection")
             self._received += data
 
     def ask(
@@ -137,6 +162,16 @@ class Connection:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _open_bridge(address: str, credentials: Credentials | None, timeout: float) -> tuple[socket.socket, Any]:
+    """Return a socket that leads to a gRPC stream to `address`, and the stream's relay. Raises OSError, or Refused."""
+    from aegis_replication.transport.grpc.bridge import open_bridge
+
+    with _bridges_lock:
+        if not _bridges.is_alive:
+            _bridges.start()
+    return _bridges.call(open_bridge(address, credentials, timeout))
 
 
 def ask_status(address: str, *, timeout: float = 2.0, cluster: str = "", tls: Tls | None = None) -> dict[str, Any]:
@@ -316,6 +351,7 @@ class LocalProcesses:
         http_ports: Sequence[int] = (),
         sharding: Sharding | None = None,
         tls: bool = False,
+        transport: TransportKind = "tcp",
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
@@ -326,6 +362,10 @@ class LocalProcesses:
         peers = {name: f"{_LOOPBACK}:{chosen[2 * i + 1]}" for i, name in enumerate(names)}
         http_addresses = {name: f"{_LOOPBACK}:{port}" for name, port in zip(names, http_ports)}
         self.directory, self.sharding = directory, sharding
+        check_kind(transport, "--transport")
+        self.transport = transport
+        if transport != "tcp":
+            options = [*options, "--transport", transport]
         self.tls = Tls(self._certificate("client", "admin")) if tls else None
         self.nodes = {
             name: NodeProcess(
@@ -372,6 +412,15 @@ class LocalProcesses:
         """The addresses of all nodes for clients, as `connect` takes them."""
         return ",".join(node.client_address for node in self.nodes.values())
 
+    @property
+    def url(self) -> str:
+        """The endpoints with the scheme of the nodes' transport."""
+        return f"{'aegis' if self.transport == 'tcp' else 'grpc'}://{self.endpoints}"
+
+    def url_of(self, node: NodeProcess) -> str:
+        """Return the address of one node as `Connection` takes it."""
+        return with_scheme(self.transport, node.client_address)
+
     def add(self, name: NodeId) -> NodeProcess:
         """Add one more node, which isn't started yet. When it is, it asks the nodes that run now to add it."""
         client, peer = free_ports(2)
@@ -411,7 +460,7 @@ class LocalProcesses:
             node = nodes[name]
             try:
                 answers[name] = (
-                    ask_status(node.client_address, timeout=timeout, tls=self.tls) if node.is_running else None
+                    ask_status(self.url_of(node), timeout=timeout, tls=self.tls) if node.is_running else None
                 )
             except AegisError:
                 answers[name] = None
@@ -474,7 +523,7 @@ class LocalProcesses:
         """Return the shards as the catalog's leader sees them; None while no leader says."""
         leader = self.leader()
         try:
-            return ask_overview(self.nodes[leader].client_address, tls=self.tls) if leader else None
+            return ask_overview(self.url_of(self.nodes[leader]), tls=self.tls) if leader else None
         except Unavailable:
             return None
 

@@ -12,6 +12,7 @@ from aegis_replication import wire
 from aegis_replication.ids import DATA_GROUP
 from aegis_replication.processes import Connection
 from aegis_replication.transport.addresses import parse_address
+from aegis_replication.transport.kinds import without_scheme
 from aegis_replication.transport.tls import Credentials, Tls
 
 _BYTE_SECONDS: Final = 0.5  # between two bytes of one slow connection
@@ -59,7 +60,9 @@ class _SlowCaller:
         if self._in_request:
             self._socket = Connection(self._address, timeout=_CONNECT_SECONDS, tls=self._tls).socket
         else:
-            self._socket = socket.create_connection(parse_address(self._address, what="address"), _CONNECT_SECONDS)
+            self._socket = socket.create_connection(
+                parse_address(without_scheme(self._address), what="address"), _CONNECT_SECONDS
+            )
 
     def send_byte(self) -> None:
         """Send the next byte, or connect again if the node has closed the connection."""

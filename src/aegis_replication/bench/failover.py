@@ -19,6 +19,7 @@ from aegis_replication.ids import NodeId
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses
+from aegis_replication.transport.kinds import TransportKind
 
 How: TypeAlias = Literal["kill", "stop", "blackhole"]
 
@@ -45,6 +46,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
     loop: str = "auto"
     tls: bool = False
+    transport: TransportKind = "tcp"
 
 
 async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
@@ -60,6 +62,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             options=("--cluster", "bench", "--loop", bench.loop),
             environment=_SETTINGS,
             tls=bench.tls,
+            transport=bench.transport,
         )
         stack.callback(cluster.kill_all)
         proxy: LinkProxy | None = None
@@ -69,9 +72,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         await asyncio.to_thread(cluster.start)
         await asyncio.to_thread(cluster.wait_leader)
         databases = [
-            await stack.enter_async_context(
-                connect(f"aegis://{cluster.endpoints}", timeout=WRITE_SECONDS, tls=cluster.tls)
-            )
+            await stack.enter_async_context(connect(cluster.url, timeout=WRITE_SECONDS, tls=cluster.tls))
             for _ in range(bench.clients)
         ]
         stream = _Stream(databases)

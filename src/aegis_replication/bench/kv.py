@@ -18,6 +18,7 @@ from aegis_replication.bench.leaders import find_leaders
 from aegis_replication.bench.load import LoadPlan, LoadResult
 from aegis_replication.errors import AegisError, ConfigError
 from aegis_replication.processes import Connection, LocalProcesses, ask_status, local_sharding
+from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.tls import Tls
 
 _MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
@@ -39,6 +40,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
     reads: bool = False
     lease: bool = False  # let the leader answer reads by lease
     api: bool = False  # load through the client library instead of the bare protocol
+    transport: TransportKind = "tcp"
     tls: bool = False  # whether the nodes that are started require TLS
     client_tls: Tls | None = None  # for `endpoints`
     idle_connections: int = 0  # to the first leader, beside the load
@@ -64,7 +66,12 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
         LocalProcesses(
-            Path(directory), count=bench.local, sharding=sharding, tls=bench.tls, options=("--loop", bench.loop)
+            Path(directory),
+            count=bench.local,
+            sharding=sharding,
+            tls=bench.tls,
+            transport=bench.transport,
+            options=("--loop", bench.loop),
         ) as cluster,
     ):
         say(f"starting {bench.local} nodes under {directory}")
@@ -74,7 +81,7 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
             cluster.wait_at_rest()
         cluster.wait_caught_up()
         if bench.lease:
-            _switch_lease_on(cluster.nodes[cluster.wait_leader()].client_address, cluster.tls)
+            _switch_lease_on(cluster.url_of(cluster.nodes[cluster.wait_leader()]), cluster.tls)
         yield cluster
         cluster.stop()
 
@@ -123,7 +130,8 @@ def measure(
 ) -> dict[str, Any]:
     """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
     tls = cluster.tls if cluster else bench.client_tls
-    leaders = find_leaders(cluster.endpoints.split(",") if cluster else bench.endpoints, tls)
+    endpoints = cluster.endpoints.split(",") if cluster else bench.endpoints
+    leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls)
     address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
     before, terms_before = ask_status(address, tls=tls), leaders.total("term")
     filesystem = before["disk"]["filesystem"]
@@ -151,6 +159,7 @@ def measure(
         **_figures(bench, load, cpu, before, after),
         "elections": elections,
         "shards": shards,
+        "transport": bench.transport,
         "tls": tls is not None,
         "resident_bytes": max(resident.values(), default=None),
         "resident_bytes_by_node": resident,

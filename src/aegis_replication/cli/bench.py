@@ -13,6 +13,7 @@ from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
+from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
 
 app = App(
@@ -39,6 +40,7 @@ _COLUMNS = (
     "server_cpu_s_per_1000",
     "generator_cpu",
     "resident_bytes",
+    "transport",
     "tls",
     "errors",
     "elections",
@@ -59,6 +61,7 @@ _COLUMNS = (
         "aegis bench kv --local 3 --reads",
         "aegis bench kv --local 3 --reads --lease",
         "aegis bench kv --local 3 --api",
+        "aegis bench kv --local 3 --transport grpc",
         "aegis bench kv --local 3 --tls --idle-connections 500 --slow-connections 100",
         "aegis bench kv --endpoints 10.0.0.1:7480,10.0.0.2:7480,10.0.0.3:7480",
     )
@@ -77,6 +80,7 @@ def kv(
     reads: Annotated[bool, Parameter(negative=())] = False,
     lease: Annotated[bool, Parameter(negative=())] = False,
     api: Annotated[bool, Parameter(negative=())] = False,
+    transport: Literal["tcp", "grpc"] = "tcp",
     tls: Annotated[bool, Parameter(negative=())] = False,
     tls_cert: str = "",
     tls_key: str = "",
@@ -121,6 +125,8 @@ def kv(
         Switch leases on first, on the nodes started for it.
     api
         Through the client library (one client, --clients tasks) instead of the bare protocol.
+    transport
+        How nodes and clients talk to each other.
     tls
         Let the nodes require TLS, with certificates that are made for them.
     tls_cert
@@ -142,7 +148,7 @@ def kv(
     """
     bench = KvBench(
         local=(0 if endpoints else 3) if local is None else local,
-        endpoints=tuple(part.strip() for part in (endpoints or "").split(",") if part.strip()),
+        endpoints=tuple(part.strip() for part in without_scheme(endpoints or "").split(",") if part.strip()),
         shards=shards,
         clients=clients,
         pipeline=pipeline,
@@ -153,6 +159,7 @@ def kv(
         reads=reads,
         lease=lease,
         api=api,
+        transport=kind_of(endpoints) if endpoints and "://" in endpoints else transport,
         tls=tls,
         client_tls=Tls(tls_cert, tls_key, tls_ca) if tls_cert or tls_key or tls_ca else None,
         idle_connections=idle_connections,
@@ -185,6 +192,7 @@ def failover(
     how: Literal["kill", "stop", "blackhole"] = "kill",
     clients: int = 4,
     seed: int = 0,
+    transport: Literal["tcp", "grpc"] = "tcp",
     tls: Annotated[bool, Parameter(negative=())] = False,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
@@ -208,6 +216,8 @@ def failover(
         Connections that write.
     seed
         Draws the moments.
+    transport
+        How nodes and clients talk to each other.
     tls
         Let the nodes require TLS, with certificates that are made for them.
     loop
@@ -215,7 +225,9 @@ def failover(
     data
         Where the nodes' directories are made, and removed again; else the system's directory for such things.
     """
-    bench = FailoverBench(local=local, rounds=rounds, how=how, clients=clients, seed=seed, tls=tls, loop=loop)
+    bench = FailoverBench(
+        local=local, rounds=rounds, how=how, clients=clients, seed=seed, transport=transport, tls=tls, loop=loop
+    )
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=data, ignore_cleanup_errors=True) as directory:
         figures = run(run_failover(bench, Path(directory), say), "auto")
     columns = [name for name in figures if name != "runs"] if format.output == "table" else []

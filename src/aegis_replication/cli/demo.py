@@ -26,6 +26,7 @@ from aegis_replication.demo.shard_check import NodeChanges, ShardFigures
 from aegis_replication.errors import ConfigError
 from aegis_replication.processes import LocalProcesses
 from aegis_replication.storage.files import RealFiles
+from aegis_replication.transport.kinds import with_scheme
 
 app = App(
     name="demo",
@@ -36,6 +37,7 @@ app = App(
         "aegis demo --check         # the proof; exit code 0 only if nothing was lost",
         "aegis demo --check -o json",
         "aegis demo --check --tls",
+        "aegis demo --check --transport grpc",
         "aegis demo --shards 16",
         "aegis demo --shards 16 --add 1 --check",
         "aegis demo --nodes 5 --shards 16 --lose n2 --check",
@@ -55,6 +57,7 @@ def demo(
     shards: int | None = None,
     add: int = 0,
     lose: str | None = None,
+    transport: Literal["tcp", "grpc"] = "tcp",
     tls: Annotated[bool, Parameter(negative=())] = False,
     data: Path | None = None,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
@@ -78,6 +81,8 @@ def demo(
         With --shards and --check: so many nodes join under load, and get their share.
     lose
         With --shards and --check: this node is killed for good, and its replicas are made anew.
+    transport
+        How nodes and clients talk to each other.
     tls
         Let the nodes require TLS, with certificates that are made for them.
     data
@@ -96,7 +101,9 @@ def demo(
     http = can_serve_http() and not check
     with (
         _directory(data) as directory,
-        demo_cluster(directory, nodes=nodes, shards=shards, loop=loop, http=http, tls=tls) as cluster,
+        demo_cluster(
+            directory, nodes=nodes, shards=shards, loop=loop, http=http, tls=tls, transport=transport
+        ) as cluster,
     ):
         if check:
             with progress() as shown:
@@ -172,8 +179,12 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     )
     print_rows(rows, output, columns=["node", "role", "clients", "peers", *(["http"] if http_addresses else []), "log"])
     say(f"ready in {seconds:.1f} s (elected {leader}, term {term})")
-    first = next(iter(cluster.nodes.values())).client_address
-    where = "" if first == DEFAULT_ENDPOINTS else f"export AEGIS_ENDPOINTS={cluster.endpoints}; "
+    first = cluster.url_of(next(iter(cluster.nodes.values())))
+    where = (
+        ""
+        if first == DEFAULT_ENDPOINTS
+        else f"export AEGIS_ENDPOINTS={with_scheme(cluster.transport, cluster.endpoints)}; "
+    )
     curl, tls = "curl -s http", ""
     if cluster.tls:
         cert = Path(cluster.tls.cert).absolute()
@@ -186,7 +197,7 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
         say("  shards   aegis shard map      (and aegis shard lookup hello, aegis node drain n1)")
     if http_addresses:
         say(f"  probes   {curl}://{http_addresses[0]}/readyz      (and /livez, /metrics, /v1/status)")
-    say(f'  python   async with aegis.connect("aegis://{cluster.endpoints}"{tls}) as db: await db.get("hello")')
+    say(f'  python   async with aegis.connect("{cluster.url}"{tls}) as db: await db.get("hello")')
     say(f"try:  aegis demo kill {leader}   (your writes go on)          Ctrl-C stops{_removes(cluster)}")
 
 

@@ -18,6 +18,7 @@ from aegis_replication.observability.rows import home_of, node_row, summary
 from aegis_replication.processes import ask_overview, ask_status
 from aegis_replication.state_machine.member_programs import MIXED_PYTHON, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.transport.kinds import TransportKind, kind_of, with_scheme
 from aegis_replication.transport.tls import Tls, load_credentials
 
 app = App(
@@ -58,7 +59,13 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     copies.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a trouble of each node
-    nodes = ask_all(target.addresses(), timeout=min(target.timeout, 5.0), cluster=target.cluster, tls=target.tls())
+    nodes = ask_all(
+        target.addresses(),
+        timeout=min(target.timeout, 5.0),
+        cluster=target.cluster,
+        tls=target.tls(),
+        kind=kind_of(target.endpoints),
+    )
     leader = leader_of(nodes)
     nodes, locked_out = _by_leader(nodes, leader)
     rows = [node_row(node) for node in nodes]
@@ -95,7 +102,7 @@ def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -
     if leader is None:
         raise Unavailable("the catalog has no leader. Shards that have one are served, and nothing moves")
     address = next(node["address"] for node in nodes if node["node"] == leader)
-    return ask_overview(address, timeout=target.timeout, cluster=target.cluster, tls=target.tls())
+    return ask_overview(target.url(address), timeout=target.timeout, cluster=target.cluster, tls=target.tls())
 
 
 def _troubles(
@@ -168,7 +175,9 @@ def _apart(nodes: list[dict[str, Any]], leader: str, locked_out: list[str]) -> l
     return found
 
 
-def ask_all(addresses: list[str], *, timeout: float, cluster: str = "", tls: Tls | None = None) -> list[dict[str, Any]]:
+def ask_all(
+    addresses: list[str], *, timeout: float, cluster: str = "", tls: Tls | None = None, kind: TransportKind = "tcp"
+) -> list[dict[str, Any]]:
     """Return what every node says of itself: those at `addresses`, and those that they know of.
 
     A node that doesn't answer is {"node": name or "?", "address": ..., "error": why}.
@@ -178,7 +187,9 @@ def ask_all(addresses: list[str], *, timeout: float, cluster: str = "", tls: Tls
     waiting = list(addresses)
     with ThreadPoolExecutor(8) as pool:
         while waiting:
-            for address, answer in zip(waiting, pool.map(lambda each: _ask(each, timeout, cluster, tls), waiting)):
+            for address, answer in zip(
+                waiting, pool.map(lambda each: _ask(with_scheme(kind, each), timeout, cluster, tls), waiting)
+            ):
                 answers[address] = answer
                 names.update({at: name for name, at in answer.get("addresses", {}).items() if at})
             known = {answer.get("client_address") for answer in answers.values()}

@@ -27,7 +27,7 @@ from aegis_replication.decoding import text_lines
 from aegis_replication.errors import ConfigError
 from aegis_replication.ids import NodeId, node_id
 from aegis_replication.transport.addresses import is_wildcard, parse_address
-from aegis_replication.transport.kinds import check_kind
+from aegis_replication.transport.kinds import check_kind, without_scheme
 
 ENVIRONMENT_PREFIX: Final = "AEGIS_"
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2018\u2019\u201c\u201d\u200b]")
@@ -168,7 +168,7 @@ def _converted(key: str, field: Any, setting: _Given) -> Any:
     if key == "cluster.peers":
         value = [*_peers_of_text(value)] if isinstance(value, str) else _plain_peers(value)
     elif key == "cluster.join" and isinstance(value, str):
-        value = [part.strip() for part in value.rpartition("://")[2].split(",") if part.strip()]
+        value = [part.strip() for part in without_scheme(value).split(",") if part.strip()]
     elif key == "cluster.node_id" and type(value) is int:
         value = str(value)
     elif isinstance(value, str) and value.lower() in _choices(field):

@@ -44,6 +44,7 @@ class Proof(msgspec.Struct):
     allocated_bytes: int = 0
     filesystem: str = ""
     loop: str = ""
+    transport: str = "tcp"
     tls: bool = False
     nodes: int = 0
     leaders: tuple[Leadership, ...] = ()
@@ -74,7 +75,12 @@ class Proof(msgspec.Struct):
 async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> Proof:
     """Run the whole proof on a cluster that isn't started yet, and stop it. Raises AegisError when it can't be run."""
     trial = ShardTrial(cluster, changes or NodeChanges(), progress) if cluster.sharding else None
-    proof = Proof(tls=cluster.tls is not None, nodes=len(cluster.nodes), sharded=trial.figures if trial else None)
+    proof = Proof(
+        transport=cluster.transport,
+        tls=cluster.tls is not None,
+        nodes=len(cluster.nodes),
+        sharded=trial.figures if trial else None,
+    )
     led = " the catalog" if trial else ""
     watch = Watch(cluster, lambda leader: progress.say(f"  {leader.node} leads{led} in term {leader.term}"))
     try:
@@ -133,7 +139,7 @@ async def _stop_and_compare(
 
 @asynccontextmanager
 async def _client(cluster: LocalProcesses) -> AsyncIterator[Client]:
-    async with connect(f"aegis://{cluster.endpoints}", timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
+    async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
         yield database
 
 

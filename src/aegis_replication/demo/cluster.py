@@ -7,6 +7,7 @@ from pathlib import Path
 
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.processes import LocalProcesses, local_sharding
+from aegis_replication.transport.kinds import TransportKind, check_kind
 
 FIRST_PORT = 7480
 _STEP = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probes two
@@ -18,7 +19,14 @@ _SHARDED_NODES_MAX = 9
 
 
 def demo_cluster(
-    directory: Path, *, nodes: int, shards: int | None = None, loop: str = "auto", http: bool = False, tls: bool = False
+    directory: Path,
+    *,
+    nodes: int,
+    shards: int | None = None,
+    loop: str = "auto",
+    http: bool = False,
+    tls: bool = False,
+    transport: TransportKind = "tcp",
 ) -> LocalProcesses:
     """The processes of a demo, not started; a directory that held one before gives it its ports again.
 
@@ -26,6 +34,7 @@ def demo_cluster(
 
     Raises ConfigError when those are in use, or the directory holds something else.
     """
+    check_kind(transport, "--transport")
     sharding = local_sharding(shards, nodes)
     if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
@@ -41,6 +50,7 @@ def demo_cluster(
         ports=ports,
         sharding=sharding,
         tls=tls,
+        transport=transport,
         http_ports=[port + _HTTP for port in ports[::2]] if http else (),
         options=("--loop", loop, "--cluster", "demo"),
     )

@@ -124,7 +124,7 @@ class Playground:
         self._stall_seconds = 0.0
 
     async def _probe(self) -> None:
-        async with connect(f"aegis://{self._cluster.endpoints}", tls=self._cluster.tls) as database:
+        async with connect(self._cluster.url, tls=self._cluster.tls) as database:
             expected = await self._first_count(database)
             while True:
                 asked = time.monotonic()

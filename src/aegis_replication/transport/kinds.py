@@ -54,6 +54,9 @@ def require_grpc(setting: str) -> None:
         raise ConfigError(f"{setting}: grpcio is not installed: python -m pip install 'aegis-replication[grpc]'")
     if sys.platform != "linux":
         raise ConfigError(f"{setting}: the gRPC transport runs on Linux only: use TCP")
+    from aegis_replication.transport.grpc.runtime import check_not_forked
+
+    check_not_forked()
 
 
 def check_kind(kind: TransportKind, what: str) -> None:
@@ -70,8 +73,10 @@ def dialed_by(kind: TransportKind) -> TransportKind:
 
 
 def kind_of(addresses: str) -> TransportKind:
-    """Return the transport that the scheme of `addresses` names. Raises ConfigError if it isn't installed."""
-    kind = SCHEMES[addresses.rpartition("://")[0]]
+    """Return the transport that the scheme of `addresses` names. Raises ConfigError if it can't be used."""
+    kind = SCHEMES.get(addresses.rpartition("://")[0])
+    if kind is None:
+        raise ConfigError(f"{addresses!r}: give host:port, aegis://host:port or grpc://host:port")
     if kind != "tcp":
         require_grpc(addresses)
     return kind
@@ -80,6 +85,11 @@ def kind_of(addresses: str) -> TransportKind:
 def with_scheme(kind: TransportKind, addresses: str) -> str:
     """Return `addresses` as a client of this `kind` names them. Those for TCP need no scheme."""
     return addresses if kind == "tcp" else f"grpc://{addresses}"
+
+
+def without_scheme(addresses: str) -> str:
+    """Return `addresses` without their scheme, if they have one."""
+    return addresses.rpartition("://")[2]
 
 
 async def connect_by(kind: TransportKind, connect: Connect, factory: Callable[[], P], address: str) -> P:

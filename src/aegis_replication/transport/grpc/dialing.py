@@ -66,7 +66,6 @@ class _Outside(Relay):
         super().__init__()
         self._first = b""
         self._has_answered = asyncio.Event()
-        self._error: Exception | None = None
 
     def data_received(self, data: bytes) -> None:
         """Pass `data` on to gRPC, unless the server is none of its kind: gRPC would complain on standard error."""
@@ -83,7 +82,6 @@ class _Outside(Relay):
     def connection_lost(self, error: Exception | None) -> None:
         """Wait for no answer any more."""
         super().connection_lost(error)
-        self._error = error
         self._has_answered.set()
 
     async def wait_for_answer(self) -> None:
@@ -97,7 +95,7 @@ class _Outside(Relay):
         if ONLY_TCP_START.encode() in self._first:
             return OnlyTcp(ONLY_TCP)
         if not self._first:
-            return self._error or ConnectionError("closed without an answer in HTTP/2, as by a program without gRPC")
+            return self.error or ConnectionError("closed without an answer in HTTP/2, as by a program without gRPC")
         if not is_http2_answer(self._first):
             return ConnectionError(
                 f"the answer is not HTTP/2, which gRPC needs: it begins with {quoted(self._first, 16)}"

@@ -18,6 +18,7 @@ class Relay(asyncio.Protocol):
 
     def __init__(self, other: "Relay | None" = None) -> None:
         self.ended = asyncio.Event()
+        self.error: Exception | None = None  # with which this connection has ended
         self._other = other
         self._early = b""  # came before the other connection was made
 
@@ -56,6 +57,7 @@ class Relay(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Close the other connection, once it has sent what waits."""
+        self.error = error
         self.ended.set()
         if self._other is None or self._other.ended.is_set():
             self._other = None  # nodes seldom collect cycles
@@ -70,6 +72,10 @@ class Relay(asyncio.Protocol):
         finally:
             if not isinstance(loop, asyncio.BaseEventLoop):
                 unix.detach()  # if uvloop has closed the descriptor already, the object would close it a second time
+
+    def close(self) -> None:
+        """Close this connection, and so the other one."""
+        self.transport.close()
 
     def abort(self) -> None:
         """Close both connections at once."""

@@ -1,7 +1,7 @@
 """Starting grpc.aio in this process, and the options that servers and channels share."""
 
-import functools
 import os
+import threading
 from typing import Final
 
 import grpc
@@ -18,21 +18,35 @@ OPTIONS: Final = (
     ("grpc.enable_channelz", 0),
 )
 
+_FORK_HANDLERS: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
-def start_grpc() -> None:
-    """Start gRPC's threads unless they run. Raises ConfigError in a child that was forked while they ran."""
-    if (process := _start_once()) != os.getpid():
+_lock: Final = threading.Lock()
+_started_in = 0  # the process that has started gRPC's threads; 0: none has
+
+
+def check_not_forked() -> None:
+    """Raise ConfigError in a child that was forked while gRPC's threads ran."""
+    if _started_in not in (0, os.getpid()):
         raise ConfigError(
-            f"this process was forked from process {process} after that had used gRPC, which doesn't survive a fork: "
-            "fork first, or start processes with multiprocessing's method 'spawn' or 'forkserver'"
+            f"this process was forked from process {_started_in} after that had used gRPC, which doesn't survive a "
+            "fork: fork first, or start processes with multiprocessing's method 'spawn' or 'forkserver'"
         )
 
 
-@functools.cache
-def _start_once() -> int:
-    """Start gRPC's threads for the rest of this process's life, and return its number.
+def start_grpc() -> None:
+    """Start gRPC's threads, unless they run, for the rest of this process's life. Raises ConfigError after a fork.
 
     By itself grpc.aio stops them when its last channel is collected, and blocks whichever thread collects it.
     """
-    grpc.aio.init_grpc_aio()
-    return os.getpid()
+    global _started_in
+    check_not_forked()
+    with _lock:
+        if _started_in:
+            return
+        _started_in = os.getpid()
+        # gRPC's handlers for forks can't save grpc.aio. They only hold up the parent, and write to standard error.
+        was_set = _FORK_HANDLERS in os.environ
+        os.environ.setdefault(_FORK_HANDLERS, "0")
+        grpc.aio.init_grpc_aio()
+        if not was_set:
+            del os.environ[_FORK_HANDLERS]
