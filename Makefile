@@ -33,11 +33,14 @@ SEEDS ?= 5000
 # How long `make soak` may take; SOAK_DOCS=1 writes its result into tests/last-runs.md.
 SOAK_MINUTES ?= 60
 SOAK_DOCS ?=
+# How many inputs `make fuzz` gives each decoder, and which decoders; all unless named.
+INPUTS ?= 10000000
+DECODERS ?=
 TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws sync lock docs clean
+.PHONY: help install demo test test-long test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -110,6 +113,9 @@ scenarios: install ## rewrite the expected halves of tests/scenarios; review the
 
 laws: install ## the property tests alone, with EXAMPLES=10000 for each law and type
 	LAW_EXAMPLES=$(EXAMPLES) $(BIN)/pytest tests/laws --hypothesis-profile=laws --timeout 3600 -n $(WORKERS) --dist worksteal
+
+fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="frame query" for some
+	$(BIN)/python tests/fuzz/run_fuzz.py --inputs $(INPUTS) --seed $(SEED) $(DECODERS)
 
 sync: install ## write the blocking API, src/aegis_replication/sync/, from the async one
 	$(BIN)/python tools/make_sync.py

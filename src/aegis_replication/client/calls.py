@@ -224,7 +224,7 @@ def final_error(status: int, body: bytes) -> AegisError | None:
     try:
         detail = msgspec.msgpack.decode(body)
         return make(detail) if make is not None else ProtocolError(f"reply status {status} is unknown: {detail!r}")
-    except (msgspec.MsgspecError, LookupError, TypeError, ValueError) as error:
+    except (*UNDECODABLE, LookupError, TypeError, ValueError, OverflowError) as error:
         return ProtocolError(f"malformed reply of status {status}: {error}")
 
 

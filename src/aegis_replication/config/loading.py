@@ -4,11 +4,12 @@ import os
 import re
 import tomllib
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple, get_args
+from typing import Any, BinaryIO, Final, NamedTuple, get_args
 
 import msgspec
 
@@ -20,7 +21,6 @@ from aegis_replication.config.settings import (
     SECTIONS,
     NodeConfig,
     exposed,
-    settings,
     unit_of,
 )
 from aegis_replication.decoding import text_lines
@@ -45,15 +45,12 @@ def load_config(
     Raises ConfigError for an unreadable file, an unknown key, a wrong type or a value out of range, naming who set it,
     the key, the value, the unit and a good value.
     """
-    given: dict[str, _Given] = {}
-    for source in (
+    sources = (
         _from_file(path) if path is not None else (),
         _from_environment(os.environ if environment is None else environment),
         _from_flags(flags or {}),
-    ):
-        for key, setting in source:
-            given[_known(key, setting.origin)] = setting
-    return _checked(given)
+    )
+    return _merged(sources)
 
 
 # --- where values come from -----------------------------------------------------------------------------------------
@@ -65,17 +62,29 @@ class _Given(NamedTuple):
     is_text: bool = False  # numbers and lists are read out of it
 
 
+def _merged(sources: Iterable[Iterable[tuple[str, _Given]]]) -> NodeConfig:
+    """Return the checked configuration of `sources`, of which each overrides those before it."""
+    return _checked({_known(key, setting.origin): setting for source in sources for key, setting in source})
+
+
 def _from_file(path: str | Path) -> Iterator[tuple[str, _Given]]:
-    origin = f"file {path}"
     try:
         with Path(path).open("rb") as file:
-            lines = [line.text.rstrip("\r\n") + "\n" for line in text_lines(file, str(path), "TOML", ConfigError)]
+            return iter([*_from_toml(file, str(path))])
     except OSError as error:
         raise ConfigError(f"{path}: cannot read the configuration ({error.strerror}): give another --config") from None
+
+
+def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
+    """Yield the settings in an open file, which errors call `path`."""
+    origin = f"file {path}"
+    lines = [line.text.rstrip("\r\n") + "\n" for line in text_lines(file, path, "TOML", ConfigError)]
     try:
         tables = tomllib.loads("".join(lines))
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not TOML: {error}{_typographic(lines)}") from None
+    except (RecursionError, ValueError):
+        raise ConfigError(f"{path}: a value nests too deeply or has thousands of digits: correct it") from None
     found: dict[str, str] = {}  # how the file writes each key
     for written_section, table in tables.items():
         section = _plain(written_section)
@@ -111,7 +120,7 @@ def _from_environment(environment: Mapping[str, str]) -> Iterator[tuple[str, _Gi
         section, separator, name = rest.partition("__")
         if separator:
             yield f"{section}.{name}".lower(), _Given(text, f"environment {variable}", is_text=True)
-        elif rest.lower().replace("_", ".", 1) in {key for key, _, _, _ in settings()}:
+        elif rest.lower().replace("_", ".", 1) in _fields():
             meant = rest.replace("_", "__", 1)
             raise ConfigError(f"environment {variable}: has no effect: write {ENVIRONMENT_PREFIX}{meant}")
 
@@ -122,11 +131,16 @@ def _from_flags(flags: Mapping[str, Any]) -> Iterator[tuple[str, _Given]]:
             yield key, _Given(value, "flag", is_text=isinstance(value, str))
 
 
+@cache
+def _fields() -> dict[str, Any]:
+    """Return the field of each setting, by its key."""
+    return {f"{name}.{each.name}": each for name, shape in SECTIONS.items() for each in msgspec.structs.fields(shape)}
+
+
 def _known(key: str, origin: str) -> str:
     key = ALIASES.get(key, key)
-    names = {known for known, _, _, _ in settings()}
-    if key not in names:
-        raise ConfigError(f"{_place(origin)}{key}: {_unknown(key, {*names, *ALIASES})}")
+    if key not in _fields():
+        raise ConfigError(f"{_place(origin)}{key}: {_unknown(key, {*_fields(), *ALIASES})}")
     return key
 
 
@@ -146,14 +160,11 @@ def _place(origin: str) -> str:
 
 
 def _checked(given: Mapping[str, _Given]) -> NodeConfig:
-    sections: dict[str, Any] = {}
-    for section, shape in SECTIONS.items():
-        values = {}
-        for field in msgspec.structs.fields(shape):
-            setting = given.get(f"{section}.{field.name}")
-            if setting is not None:
-                values[field.name] = _converted(f"{section}.{field.name}", field, setting)
-        sections[section] = shape(**values)
+    values: dict[str, dict[str, Any]] = {section: {} for section in SECTIONS}
+    for key, field in _fields().items():
+        if key in given:
+            values[key.partition(".")[0]][field.name] = _converted(key, field, given[key])
+    sections: dict[str, Any] = {section: shape(**values[section]) for section, shape in SECTIONS.items()}
     config = NodeConfig(**sections, origins={key: setting.origin for key, setting in given.items()})
     _check_names(config)
     _check_values(config)

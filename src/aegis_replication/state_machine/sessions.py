@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from types import GeneratorType
-from typing import Any, Final, TypeAlias, Union
+from typing import Annotated, Any, Final, TypeAlias, Union
 
 import msgspec
 import xxhash
@@ -75,7 +75,7 @@ _SEQUENCE_HIGHEST: Final = 2**63 - 1
 _SESSIONS_PER_PIECE: Final = 256
 _ENCODER = msgspec.msgpack.Encoder()
 
-_ResultLine: TypeAlias = tuple[msgspec.Raw, ...]
+_ResultLine: TypeAlias = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(min_length=2, max_length=3)]
 """One remembered result in a snapshot: (sequence, result), or (sequence, status, detail) for a Failure."""
 
 _SessionLine: TypeAlias = tuple[SessionId, int, int, list[_ResultLine]]
@@ -500,7 +500,7 @@ def _session_of(floor: int, used: int, lines: list[_ResultLine]) -> _Session:
     session.floor = floor
     for number, *result in lines:
         known = [_result_of(part) for part in result]
-        session.results[msgspec.msgpack.decode(number)] = known[0] if len(known) == 1 else Failure(*known)
+        session.results[msgspec.msgpack.decode(number, type=int)] = known[0] if len(known) == 1 else Failure(*known)
     for sequence, result in session.results.items():
         if type(result) not in _LIGHT:
             session.weigh(sequence)

@@ -1,0 +1,34 @@
+"""Each decoder takes a thousand generated inputs. `make fuzz` gives it ten million."""
+
+import tracemalloc
+from itertools import islice
+
+import pytest
+from fuzz_decoders import DECODERS, Decoder, feed
+from fuzz_inputs import generate
+
+INPUTS = 1000
+PEAK_BYTES_MAX = 16 * 1024 * 1024
+
+
+@pytest.mark.parametrize("name", DECODERS)
+def test_generated_inputs_raise_only_declared_errors_and_take_little_memory(name: str) -> None:
+    inputs = [*islice(generate(DECODERS[name].samples, name), INPUTS)]
+
+    tracemalloc.start()
+    try:
+        taken = feed(name, inputs)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert taken, "no input gets to the decoder's end"
+    assert peak < PEAK_BYTES_MAX
+
+
+def test_a_decoder_that_trusts_a_length_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    planted = Decoder(lambda data: data and data[data[0]], [b"\x03abc"], (ValueError,))
+    monkeypatch.setitem(DECODERS, "planted", planted)
+
+    with pytest.raises(IndexError, match="again: feed"):
+        feed("planted", islice(generate(planted.samples, "planted"), INPUTS))
