@@ -20,6 +20,8 @@ from typing import Any, Literal
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.client.calls import final_error
+from aegis_replication.client.tokens import Login
 from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded, ProtocolError, Refused, Unavailable
 from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP, NodeId
 from aegis_replication.loop_thread import LoopThread
@@ -53,7 +55,15 @@ class Connection:
     `cluster`. With `tls` the connection is never plain, and Refused is also raised for either side's certificate.
     """
 
-    def __init__(self, address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        *,
+        timeout: float = 5.0,
+        cluster: str = "",
+        tls: Tls | None = None,
+        login: Login | None = None,
+    ) -> None:
         credentials, certified = load_credentials(tls), None
         is_grpc = kind_of(address) == "grpc"
         self._stream: Any = None  # the relay of a gRPC stream
@@ -86,6 +96,9 @@ class Connection:
                 raise Refused(f"{address} refused: {self.hello.refusal}")
             if credentials and (reason := node_mismatch(certified, self.hello.node or "?")):
                 raise Refused(f"{address}: TLS: {reason}")
+            if login and login.token:
+                login.check_address(without_scheme(address))
+                self.socket.sendall(login.packet_for(self.hello))
         except OSError as error:
             self.close()
             raise Unavailable(f"the node at {address} closed the connection ({self._stream_error or error})") from None
@@ -147,10 +160,12 @@ class Connection:
         self.socket.sendall(wire.encode_request(kind, group, self._request, body))
 
     def reply(self) -> tuple[int, Any]:
-        """Wait for the reply to the last request, and return its status and decoded body."""
+        """Return the status and decoded body of the last request's reply. Raises Unauthenticated, PermissionDenied."""
         while True:
             request, status, reply = wire.decode_reply(self._read_packet())
             if request == self._request:
+                if status in (wire.UNAUTHENTICATED, wire.DENIED) and (error := final_error(status, reply)):
+                    raise error
                 return status, msgspec.msgpack.decode(reply)
 
     def close(self) -> None:
@@ -174,22 +189,26 @@ def _open_bridge(address: str, credentials: Credentials | None, timeout: float) 
     return _bridges.call(open_bridge(address, credentials, timeout))
 
 
-def ask_status(address: str, *, timeout: float = 2.0, cluster: str = "", tls: Tls | None = None) -> dict[str, Any]:
+def ask_status(
+    address: str, *, timeout: float = 2.0, cluster: str = "", tls: Tls | None = None, login: Login | None = None
+) -> dict[str, Any]:
     """Return the status of the node at `address`, as `aegis status -o json` prints it.
 
     Raises Unavailable when no answer comes within `timeout` seconds, and Refused by a node of another `cluster`.
     """
     deadline = time.monotonic() + timeout
-    with Connection(address, timeout=timeout, cluster=cluster, tls=tls) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.STATUS, timeout=max(deadline - time.monotonic(), 0.001))
     if status != wire.OK or not isinstance(answer, dict):
         raise ProtocolError(f"{address} answered status {status} to a status request")
     return answer
 
 
-def ask_overview(address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None) -> ShardOverview:
+def ask_overview(
+    address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None, login: Login | None = None
+) -> ShardOverview:
     """Return the shards as the catalog's leader at `address` sees them. Raises Unavailable if it doesn't say."""
-    with Connection(address, timeout=timeout, cluster=cluster, tls=tls) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.MANAGE, encode_management(Describe()))
     if status != wire.OK:
         raise Unavailable(f"the node at {address} doesn't lead the catalog any more, or is busy: ask again")

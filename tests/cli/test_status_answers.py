@@ -28,7 +28,7 @@ def nodes(monkeypatch):
     """By address: what each node answers; the others are silent."""
     answers: dict[str, dict] = {}
 
-    def ask(address: str, *, timeout: float, cluster: str) -> dict:
+    def ask(address: str, *, timeout: float, cluster: str, **credentials: object) -> dict:
         if address not in answers:
             raise Unavailable(f"no node answers at {address}")
         return answers[address]

@@ -81,7 +81,9 @@ class ApiLoad:
 
 
 async def _run(plan: LoadPlan) -> LoadResult:
-    async with connect(plan.leaders.first_address, tls=plan.leaders.tls) as client:
+    async with connect(
+        plan.leaders.first_address, tls=plan.leaders.tls, token=plan.leaders.token, insecure=plan.leaders.insecure
+    ) as client:
         gc.collect()
         gc.freeze()
         gc.disable()

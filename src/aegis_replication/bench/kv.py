@@ -16,6 +16,7 @@ from aegis_replication.admin import SetLease, encode_admin
 from aegis_replication.bench.crowd import crowd
 from aegis_replication.bench.leaders import find_leaders
 from aegis_replication.bench.load import LoadPlan, LoadResult
+from aegis_replication.client.tokens import Login
 from aegis_replication.errors import AegisError, ConfigError
 from aegis_replication.processes import Connection, LocalProcesses, ask_status, local_sharding
 from aegis_replication.transport.kinds import TransportKind, with_scheme
@@ -42,6 +43,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
     api: bool = False  # load through the client library instead of the bare protocol
     transport: TransportKind = "tcp"
     tls: bool = False  # whether the nodes that are started require TLS
+    login: Login | None = None  # of an admin, for `endpoints`
     client_tls: Tls | None = None  # for `endpoints`
     idle_connections: int = 0  # to the first leader, beside the load
     slow_connections: int = 0
@@ -131,9 +133,9 @@ def measure(
     """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
     tls = cluster.tls if cluster else bench.client_tls
     endpoints = cluster.endpoints.split(",") if cluster else bench.endpoints
-    leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls)
+    leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls, bench.login)
     address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
-    before, terms_before = ask_status(address, tls=tls), leaders.total("term")
+    before, terms_before = ask_status(address, tls=tls, login=bench.login), leaders.total("term")
     filesystem = before["disk"]["filesystem"]
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
         raise ConfigError(f"the data directory is on {filesystem}, which keeps nothing: name one on a disk with --data")
@@ -151,7 +153,7 @@ def measure(
     with crowd(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
         load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
         resident = {name: node.resident_bytes() for name, node in cluster.nodes.items()} if cluster else {}
-    after = ask_status(address, tls=tls)
+    after = ask_status(address, tls=tls, login=bench.login)
     if load.keys_wrong:
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
     elections = leaders.total("term") - terms_before

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.client.tokens import Login
 from aegis_replication.errors import ConfigError, ProtocolError, Unavailable
 from aegis_replication.ids import DATA_GROUP, GroupId
 from aegis_replication.management import Routes
@@ -22,6 +23,13 @@ class Leaders(msgspec.Struct, frozen=True):
     strategy: Strategy = "range"
     shards: tuple[Shard, ...] = (Shard(DATA_GROUP),)
     tls_files: tuple[str, str, str] | None = None  # as text, which can be sent to a generator's process
+    token: str = ""
+    insecure: bool = False  # whether the token may leave this machine without TLS
+
+    @property
+    def login(self) -> Login:
+        """The token that the leaders are shown."""
+        return Login(self.token, self.tls, insecure=self.insecure)
 
     @property
     def tls(self) -> Tls | None:
@@ -49,18 +57,19 @@ class Leaders(msgspec.Struct, frozen=True):
     def total(self, field: str) -> int:
         """Ask the leaders for their status, and return the sum of one figure over all groups."""
         groups = {
-            address: ask_status(address, timeout=30.0, tls=self.tls)["groups"]
+            address: ask_status(address, timeout=30.0, tls=self.tls, login=self.login)["groups"]
             for address in set(self.addresses.values())
         }
         return sum(groups[address].get(str(group), {}).get(field, 0) for group, address in self.addresses.items())
 
 
-def find_leaders(endpoints: Iterable[str], tls: Tls | None = None) -> Leaders:
+def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login | None = None) -> Leaders:
     """Return who leads each group. Raises ConfigError if one of the leaders isn't among `endpoints`."""
+    login = login or Login()
     groups: dict[str, dict[str, Any]] = {endpoint: {} for endpoint in endpoints}
     for endpoint in groups:
         with suppress(Unavailable, ProtocolError):
-            groups[endpoint] = ask_status(endpoint, tls=tls)["groups"]
+            groups[endpoint] = ask_status(endpoint, tls=tls, login=login)["groups"]
     claims = sorted(
         (replica["term"], int(group), endpoint)
         for endpoint, replicas in groups.items()
@@ -70,18 +79,25 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None) -> Leaders:
     addresses = {group: endpoint for _, group, endpoint in claims}  # the highest term counts
     files = (str(tls.cert), str(tls.key), str(tls.ca)) if tls else None
     if DATA_GROUP in addresses:
-        return Leaders({DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files)
-    routes = _ask_routes(addresses[min(addresses)], tls) if addresses else None
+        return Leaders(
+            {DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files, token=login.token, insecure=login.may_leave
+        )
+    routes = _ask_routes(addresses[min(addresses)], tls, login) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
         whose = " of some shards" if addresses else ""
         raise ConfigError(f"no leader{whose} among {', '.join(groups)}: name the endpoints of all nodes")
     return Leaders(
-        {shard.id: addresses[shard.id] for shard in routes.shards}, routes.strategy, tuple(routes.shards), files
+        {shard.id: addresses[shard.id] for shard in routes.shards},
+        routes.strategy,
+        tuple(routes.shards),
+        files,
+        login.token,
+        login.may_leave,
     )
 
 
-def _ask_routes(address: str, tls: Tls | None) -> Routes | None:
+def _ask_routes(address: str, tls: Tls | None, login: Login) -> Routes | None:
     """Return the shard map of the node at `address`; None if it knows none yet."""
-    with Connection(address, tls=tls) as connection:
+    with Connection(address, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.ROUTES)
     return msgspec.convert(answer, Routes) if status == wire.OK else None

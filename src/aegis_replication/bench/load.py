@@ -23,7 +23,6 @@ from aegis_replication.bench.leaders import Leaders
 from aegis_replication.processes import Connection
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
-from aegis_replication.transport.tls import Tls
 
 _KEY_DIGITS = 12
 _REPLY_HEAD_BYTES = 14
@@ -107,9 +106,9 @@ class _Link:
 
     __slots__ = ("buffer", "client", "connection", "packets", "socket", "unsent")
 
-    def __init__(self, client: "_Client", address: str, tls: Tls | None) -> None:
+    def __init__(self, client: "_Client", address: str, leaders: Leaders) -> None:
         self.client = client
-        self.connection = Connection(address, timeout=10.0, tls=tls)
+        self.connection = Connection(address, timeout=10.0, tls=leaders.tls, login=leaders.login)
         self.socket = self.connection.socket
         self.buffer = b""
         self.packets: list[bytes] = []  # requests that are made, to be sent together
@@ -124,7 +123,7 @@ class _Client:
     def __init__(self, number: int, plan: LoadPlan, shards: ShardMap) -> None:
         self.session = token_bytes(16)
         addresses = plan.leaders.addresses
-        self.links = {address: _Link(self, address, plan.leaders.tls) for address in set(addresses.values())}
+        self.links = {address: _Link(self, address, plan.leaders) for address in set(addresses.values())}
         routes = {each.id: (self.links[addresses[each.id]], _Template(plan, self.session, each)) for each in shards}
         share = max(plan.keys // plan.clients, 1)
         self.keys = [f"{number * share + i:0{_KEY_DIGITS}d}".encode() for i in range(share)]
@@ -318,7 +317,10 @@ class Load:
             by_shard.setdefault(self.shards.shard_for_key(key), []).append(key)
         for shard, own in by_shard.items():
             with Connection(
-                self.plan.leaders.addresses[shard.id], timeout=30.0, tls=self.plan.leaders.tls
+                self.plan.leaders.addresses[shard.id],
+                timeout=30.0,
+                tls=self.plan.leaders.tls,
+                login=self.plan.leaders.login,
             ) as connection:
                 for first in range(0, len(own), size):
                     yield connection, shard, own[first : first + size]

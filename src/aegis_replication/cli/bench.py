@@ -13,6 +13,7 @@ from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
+from aegis_replication.client.tokens import Login, find_token
 from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -85,6 +86,8 @@ def kv(
     tls_cert: str = "",
     tls_key: str = "",
     tls_ca: str = "",
+    token_file: Annotated[str, Parameter(env_var="AEGIS_TOKEN_FILE")] = "",
+    insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False,
     idle_connections: int = 0,
     slow_connections: int = 0,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
@@ -135,6 +138,10 @@ def kv(
         The private key; else the .key file beside --tls-cert.
     tls_ca
         The trusted authorities; else ca.crt beside --tls-cert.
+    token_file
+        With --endpoints: a file with an admin's token; else the variable AEGIS_TOKEN may hold one.
+    insecure
+        Send the token to other machines without TLS.
     idle_connections
         Keep so many silent connections to the leader beside the load.
     slow_connections
@@ -146,6 +153,7 @@ def kv(
     allow_memory
         Measure also where the directory is on a memory file system, which keeps nothing.
     """
+    client_tls = Tls(tls_cert, tls_key, tls_ca) if tls_cert or tls_key or tls_ca else None
     bench = KvBench(
         local=(0 if endpoints else 3) if local is None else local,
         endpoints=tuple(part.strip() for part in without_scheme(endpoints or "").split(",") if part.strip()),
@@ -161,7 +169,8 @@ def kv(
         api=api,
         transport=kind_of(endpoints) if endpoints and "://" in endpoints else transport,
         tls=tls,
-        client_tls=Tls(tls_cert, tls_key, tls_ca) if tls_cert or tls_key or tls_ca else None,
+        client_tls=client_tls,
+        login=Login(find_token(token_file), client_tls, insecure=insecure),
         idle_connections=idle_connections,
         slow_connections=slow_connections,
         loop=loop,

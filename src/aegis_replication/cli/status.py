@@ -11,7 +11,8 @@ from aegis_replication.cli.output import print_bytes, print_json, print_rows, sa
 from aegis_replication.cli.shard_output import headline, overview_record, say_notes
 from aegis_replication.cli.shard_status import shard_figures, shard_troubles
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.errors import AegisError, Unavailable
+from aegis_replication.client.tokens import Login
+from aegis_replication.errors import AegisError, Unauthenticated, Unavailable
 from aegis_replication.ids import CATALOG_GROUP
 from aegis_replication.management import ShardOverview
 from aegis_replication.observability.rows import home_of, node_row, summary
@@ -64,8 +65,12 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         timeout=min(target.timeout, 5.0),
         cluster=target.cluster,
         tls=target.tls(),
+        login=target.login(),
         kind=kind_of(target.endpoints),
     )
+    refusals = [node["error"] for node in nodes if node.get("is_stranger")]
+    if refusals and all("error" in node for node in nodes):
+        raise Unauthenticated(refusals[0])
     leader = leader_of(nodes)
     nodes, locked_out = _by_leader(nodes, leader)
     rows = [node_row(node) for node in nodes]
@@ -102,7 +107,9 @@ def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -
     if leader is None:
         raise Unavailable("the catalog has no leader. Shards that have one are served, and nothing moves")
     address = next(node["address"] for node in nodes if node["node"] == leader)
-    return ask_overview(target.url(address), timeout=target.timeout, cluster=target.cluster, tls=target.tls())
+    return ask_overview(
+        target.url(address), timeout=target.timeout, cluster=target.cluster, tls=target.tls(), login=target.login()
+    )
 
 
 def _troubles(
@@ -176,7 +183,13 @@ def _apart(nodes: list[dict[str, Any]], leader: str, locked_out: list[str]) -> l
 
 
 def ask_all(
-    addresses: list[str], *, timeout: float, cluster: str = "", tls: Tls | None = None, kind: TransportKind = "tcp"
+    addresses: list[str],
+    *,
+    timeout: float,
+    cluster: str = "",
+    tls: Tls | None = None,
+    kind: TransportKind = "tcp",
+    login: Login | None = None,
 ) -> list[dict[str, Any]]:
     """Return what every node says of itself: those at `addresses`, and those that they know of.
 
@@ -188,7 +201,7 @@ def ask_all(
     with ThreadPoolExecutor(8) as pool:
         while waiting:
             for address, answer in zip(
-                waiting, pool.map(lambda each: _ask(with_scheme(kind, each), timeout, cluster, tls), waiting)
+                waiting, pool.map(lambda each: _ask(with_scheme(kind, each), timeout, cluster, tls, login), waiting)
             ):
                 answers[address] = answer
                 names.update({at: name for name, at in answer.get("addresses", {}).items() if at})
@@ -214,11 +227,11 @@ def _add_silent_members(found: dict[str, dict[str, Any]]) -> None:
             found[member] = {"node": member, "address": "?", "error": "no node has a connection to it"}
 
 
-def _ask(address: str, timeout: float, cluster: str, tls: Tls | None) -> dict[str, Any]:
+def _ask(address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None) -> dict[str, Any]:
     try:
-        return ask_status(address, timeout=timeout, cluster=cluster, tls=tls)
+        return ask_status(address, timeout=timeout, cluster=cluster, tls=tls, login=login)
     except (AegisError, OSError, ValueError) as error:
-        return {"error": str(error)}
+        return {"error": str(error), "is_stranger": isinstance(error, Unauthenticated)}
 
 
 def leader_of(nodes: list[dict[str, Any]]) -> str | None:

@@ -9,7 +9,7 @@ from cyclopts import Parameter
 from aegis_replication.cli.options import COMMON
 from aegis_replication.client.client import Client, connect
 from aegis_replication.client.endpoints import parse_endpoints
-from aegis_replication.client.tokens import find_token
+from aegis_replication.client.tokens import Login, find_token
 from aegis_replication.demo.control import with_other_demo_nodes
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
@@ -58,6 +58,10 @@ class Target:
         """Return the TLS settings; None for plain connections."""
         files = (self.tls_cert, self.tls_key, self.tls_ca)
         return Tls(*files) if any(files) else None
+
+    def login(self) -> Login:
+        """Return the user's token, with where it may be sent."""
+        return Login(self.token, self.tls(), insecure=self.insecure)
 
     def addresses(self) -> list[str]:
         """Return the endpoints one by one, each with its port.

@@ -46,15 +46,15 @@ def read_token(path: str, setting: str) -> str:
 class Login:
     """The token of a client; "": none. It leaves this machine only if `tls` is required, or with `insecure`."""
 
-    __slots__ = ("_may_leave", "token")
+    __slots__ = ("may_leave", "token")
 
     def __init__(self, token: str = "", tls: Tls | None = None, *, insecure: bool = False) -> None:
         self.token = "" if token == "" else token_bytes(token).decode()
-        self._may_leave = insecure or (tls is not None and tls.mode == "require")
+        self.may_leave = insecure or (tls is not None and tls.mode == "require")
 
     def check_address(self, address: str) -> None:
         """Raise Refused if others could read the token on its way to `address`."""
-        if self.token and not self._may_leave and not is_loopback(parse_address(address, what="address")):
+        if self.token and not self.may_leave and not is_loopback(parse_address(address, what="address")):
             raise Refused(
                 f"{address}: the token would cross the network unencrypted: use TLS, or in a network that you trust "
                 "say --insecure (insecure=True)"
@@ -69,8 +69,12 @@ class Login:
 
     def show(self, connection: ClientConnection) -> None:
         """Send the token if the node knows tokens. Nobody waits for the answer: a bad one fails the next requests."""
-        if connection.hello.features & CHECKS_ACCESS:
-            connection.send(wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()))
+        if packet := self.packet_for(connection.hello):
+            connection.send(packet)
+
+    def packet_for(self, node: wire.Hello) -> bytes:
+        """Return the request that shows the token to a node; b"" if its program knows no tokens."""
+        return wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()) if node.features & CHECKS_ACCESS else b""
 
 
 class LoginDialer:
