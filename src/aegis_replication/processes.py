@@ -494,6 +494,11 @@ class LocalProcesses:
                 best = (group["term"], name)
         return best[1] if best else None
 
+    def terms(self, asked: Iterable[NodeId] | None = None) -> dict[int, int]:
+        """Return the highest term of each group on all nodes that answer, or on those `asked`."""
+        replicas = [each for answer in self.status(asked).values() if answer for each in answer["groups"].items()]
+        return dict(sorted((int(group), replica["term"]) for group, replica in replicas))
+
     def wait_leader(self, *, timeout: float = 30.0) -> NodeId:
         """Wait until a node leads, and return its name. Raises Unavailable, with the end of all logs, if none does."""
         for _ in _until(timeout):

@@ -149,3 +149,15 @@ async def test_no_money_is_lost_while_nodes_are_killed(tmp_path):
     assert report.is_good, f"seed {SEED}: {report.why}"
     assert report.committed > 0
     assert report.kills == 3
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("all_nodes_copied", "small_segments")
+@pytest.mark.parametrize(("kind", "how"), [("wiped-disk", ""), ("members", "replaced")])
+async def test_shards_stay_linearizable_while_a_node_is_exchanged(tmp_path, kind, how):
+    plan = VerifyPlan(seconds=1.0, faults=(kind,), seed=SEED, clients=2, shards=2)
+
+    report, _ = await verify(plan, tmp_path / "cluster", say, faults=[Fault(kind, 0.2, 0.2, 0, 1, False, how)])
+
+    assert report.is_good, report.why
+    assert report.faults == {kind: 1}

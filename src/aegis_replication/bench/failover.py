@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from itertools import count, cycle
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -18,7 +19,8 @@ from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Un
 from aegis_replication.ids import NodeId
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.observability.rows import home_of
-from aegis_replication.processes import LocalProcesses
+from aegis_replication.processes import LocalProcesses, local_sharding
+from aegis_replication.shard.map import ShardMap
 from aegis_replication.transport.kinds import TransportKind
 
 How: TypeAlias = Literal["kill", "stop", "blackhole"]
@@ -40,6 +42,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     """What `aegis bench failover` is asked to do."""
 
     local: int = 3
+    shards: int | None = None  # None: a cluster without shards
     rounds: int = 30
     how: How = "kill"
     clients: int = 4  # connections, each with a few writers
@@ -59,6 +62,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         cluster = LocalProcesses(
             directory,
             count=bench.local,
+            sharding=local_sharding(bench.shards, bench.local),
             options=("--cluster", "bench", "--loop", bench.loop),
             environment=_SETTINGS,
             tls=bench.tls,
@@ -75,7 +79,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             await stack.enter_async_context(connect(cluster.url, timeout=WRITE_SECONDS, tls=cluster.tls))
             for _ in range(bench.clients)
         ]
-        stream = _Stream(databases)
+        stream = _Stream(databases, _prefixes(await databases[0].shard_map()))
         rounds = _Rounds(bench, cluster, proxy, stream, say)
         async with asyncio.TaskGroup() as group:
             writing = [group.create_task(each) for each in stream.writers()]
@@ -96,13 +100,21 @@ async def _put_between(cluster: LocalProcesses, stack: AsyncExitStack) -> LinkPr
     return proxy
 
 
+def _prefixes(shards: ShardMap | None) -> list[str]:
+    """Return a beginning of keys for each shard: a hash tag."""
+    if shards is None:
+        return [""]
+    return [next(tag for n in count() if shards.shard_for_key(tag := f"{{{n}}}") is shard) for shard in shards]
+
+
 class _Stream:
-    """Writes that go on all the time, and the first answer to one that began after a given moment."""
+    """Writes that go on all the time, and when each shard has answered one that began after a given moment."""
 
     WRITERS = 2  # per connection
 
-    def __init__(self, databases: Sequence[Client]) -> None:
-        self._databases = databases
+    def __init__(self, databases: Sequence[Client], prefixes: Sequence[str]) -> None:
+        self._databases, self._prefixes = databases, prefixes
+        self._unanswered: set[str] = set()  # the prefixes of the shards that haven't answered since that moment
         self._since = float("inf")
         self._answered: asyncio.Future[float]
         self.acknowledged = 0
@@ -116,24 +128,31 @@ class _Stream:
         ]
 
     async def _write(self, database: Client, key: str) -> None:
-        while True:
-            await self._put(database, key)
+        for prefix in cycle(self._prefixes):
+            await self._put(database, prefix, key)
             await asyncio.sleep(_PAUSE_SECONDS)
 
-    async def _put(self, database: Client, key: str) -> None:
+    async def _put(self, database: Client, prefix: str, key: str) -> None:
         began = time.monotonic()
         try:
-            await database.put(key, str(began))
+            await database.put(prefix + key, str(began))
         except OutcomeUnknown:
             return
         self.acknowledged += 1
         if began >= self._since and not self._answered.done():
-            self._answered.set_result(time.monotonic())
+            self._unanswered.discard(prefix)
+            if not self._unanswered:
+                self._answered.set_result(time.monotonic())
 
     async def next_answer(self, since: float) -> float:
-        """When the first write that began at `since` or later was acknowledged. Each connection begins one now."""
+        """Return when each shard had acknowledged a write that began at `since` or later."""
         self._since, self._answered = since, asyncio.get_running_loop().create_future()
-        probes = [asyncio.ensure_future(self._put(each, f"p{n}")) for n, each in enumerate(self._databases)]
+        self._unanswered = set(self._prefixes)
+        probes = [
+            asyncio.ensure_future(self._put(each, prefix, f"p{n}"))
+            for n, each in enumerate(self._databases)
+            for prefix in self._prefixes
+        ]
         try:
             async with asyncio.timeout(WRITE_SECONDS):
                 answered = await self._answered
@@ -168,22 +187,48 @@ class _Rounds:
 
     async def run(self) -> None:
         """All of them; each begins with all nodes level and a steady leader."""
+        if self._cluster.sharding is not None:
+            await self._run_on_shards()
+            return
         leader, term = await self._level()
         for number in range(1, self._bench.rounds + 1):
             await asyncio.sleep(self._random.uniform(0.0, _CALM_SECONDS))
             now_leader, now_term = await self._leader()
             self.not_needed += now_term - term
             leader, term = now_leader, now_term
-            began = time.monotonic()
-            self._strike(leader)
-            seconds = await self._stream.next_answer(began) - began
-            self.seconds.append(seconds)
+            seconds = await self._measure(leader)
             new_leader, new_term = await self._leader(besides=leader)
             self.elections += new_term - term
             self._say(f"  {number:3d}: {leader} gone, {new_leader} acknowledged after {seconds * 1000.0:.0f} ms")
             await self._recover(leader)
             _, term = await self._level()
             self.not_needed += term - new_term
+
+    async def _run_on_shards(self) -> None:
+        """Take the leader of some shard away in each round. Handing shards back to it counts as no election."""
+        cluster = self._cluster
+        for number in range(1, self._bench.rounds + 1):
+            overview = await asyncio.to_thread(cluster.wait_at_rest)
+            leader = self._random.choice(overview.shards).voters[0]
+            others = [name for name in cluster.nodes if name != leader]
+            before = await asyncio.to_thread(cluster.terms, others)
+            await asyncio.sleep(self._random.uniform(0.0, _CALM_SECONDS))
+            seconds = await self._measure(leader)
+            after = await asyncio.to_thread(cluster.terms, others)
+            elections = {row.id: after.get(row.id, 0) - before.get(row.id, 0) for row in overview.shards}
+            needed = [elections.pop(row.id) for row in overview.shards if row.leader == leader]
+            self.elections += sum(needed)
+            self.not_needed += sum(elections.values())
+            self._say(f"  {number:3d}: {leader} gone, which led {len(needed)}; all wrote after {seconds * 1000:.0f} ms")
+            await self._recover(leader)
+            await self._level()
+
+    async def _measure(self, leader: NodeId) -> float:
+        """Take `leader` away, and return the seconds until writes are acknowledged again."""
+        began = time.monotonic()
+        self._strike(leader)
+        self.seconds.append(await self._stream.next_answer(began) - began)
+        return self.seconds[-1]
 
     def _strike(self, leader: NodeId) -> None:
         if self._proxy is not None:
@@ -259,6 +304,7 @@ class _Rounds:
             "elections": self.elections,
             "elections_not_needed": self.not_needed,
             "nodes": self._bench.local,
+            "shards": self._bench.shards or 0,
             "clients": self._bench.clients,
             "writes_acknowledged": self._stream.acknowledged,
             "seed": self._bench.seed,

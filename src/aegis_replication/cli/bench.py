@@ -192,11 +192,13 @@ def kv(
     help_epilogue=examples(
         "aegis bench failover --local 3 --rounds 30 --how kill",
         "aegis bench failover --how blackhole -o json",
+        "aegis bench failover --shards 16",
     )
 )
 def failover(
     *,
     local: int = 3,
+    shards: int | None = None,
     rounds: int = 30,
     how: Literal["kill", "stop", "blackhole"] = "kill",
     clients: int = 4,
@@ -216,6 +218,8 @@ def failover(
     ----------
     local
         How many nodes to start on this machine.
+    shards
+        Give them this many shards. A round then lasts until every shard has acknowledged a write.
     rounds
         How often.
     how
@@ -235,7 +239,15 @@ def failover(
         Where the nodes' directories are made, and removed again; else the system's directory for such things.
     """
     bench = FailoverBench(
-        local=local, rounds=rounds, how=how, clients=clients, seed=seed, transport=transport, tls=tls, loop=loop
+        local=local,
+        shards=shards,
+        rounds=rounds,
+        how=how,
+        clients=clients,
+        seed=seed,
+        transport=transport,
+        tls=tls,
+        loop=loop,
     )
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=data, ignore_cleanup_errors=True) as directory:
         figures = run(run_failover(bench, Path(directory), say), "auto")

@@ -61,7 +61,7 @@ def verify(
     local
         How many nodes to start on this machine.
     shards
-        Divide the keys among so many shards. The faults flood, wiped-disk and members need a cluster without.
+        Divide the keys among so many shards.
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
         between accounts, or add all of them up.
@@ -98,7 +98,7 @@ def verify(
         clients=clients,
         keys=keys if keys is not None else _KEYS[workload],
         seconds=seconds,
-        faults=faults_of(faults, is_sharded=shards is not None),
+        faults=faults_of(faults),
         seed=seed,
         loop=loop,
         workload=workload,

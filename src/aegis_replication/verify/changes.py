@@ -3,11 +3,20 @@
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from aegis_replication.client.client import Client, connect
-from aegis_replication.errors import DeadlineExceeded, LearnerLags, OutcomeUnknown, Retryable, WouldLoseQuorum
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import (
+    DeadlineExceeded,
+    LearnerLags,
+    OutcomeUnknown,
+    Retryable,
+    UnknownMember,
+    WouldLoseQuorum,
+)
 from aegis_replication.ids import NodeId
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.processes import LocalProcesses, NodeProcess
@@ -35,11 +44,17 @@ class Changes:
         # One lost disk after another: the next only when the copies of the last are made up for.
         self._turn = asyncio.Lock()
 
+    @property
+    def is_moving_shards(self) -> bool:
+        """Whether a change of a sharded cluster is under way. These take too long for others to queue behind them."""
+        return self._cluster.sharding is not None and self._turn.locked()
+
     async def wipe(self, victim: NodeId) -> None:
         """`victim` comes back with an empty disk: it is refused, and says why, until it is removed and added anew."""
         async with self._turn:
             victim = self._member(victim)
             await self._ask(lambda operator: _directory_known(operator, victim))
+            await self._wait_replicated()
             node = await self._take_down(victim)
             await asyncio.to_thread(shutil.rmtree, node.directory)
             said = node.log_path.stat().st_size
@@ -53,7 +68,13 @@ class Changes:
         """One voter is replaced, or one more comes and goes, or one goes and another comes."""
         async with self._turn:
             victim = self._member(victim)
+            await self._wait_replicated()
             match how:
+                case "replaced" | "added" if self._cluster.sharding is not None:
+                    new = await self._start_new()
+                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+                    await asyncio.sleep(lasts_s)
+                    await self._decommission(victim if how == "replaced" else new)
                 case "replaced":
                     new = await self._start_new("--learner")
                     await self._ask(lambda operator: operator.replace_node(victim, new, self._proxy.addresses[new]))
@@ -85,6 +106,20 @@ class Changes:
     async def _remove(self, name: NodeId) -> None:
         await self._ask(lambda operator: operator.remove_node(name))
         await self._forget(name)
+
+    async def _decommission(self, name: NodeId) -> None:
+        """Move all shards away from a node, and remove it."""
+        with suppress(UnknownMember):  # an earlier attempt has removed it
+            await self._ask(lambda operator: Cluster(operator).decommission(name, timeout=_ASK_SECONDS))
+        await self._forget(name)
+
+    async def _wait_replicated(self) -> None:
+        """Wait until each shard has all its copies, and none moves: only then can any node be spared."""
+        while self._cluster.sharding is not None:
+            overview = await asyncio.to_thread(self._cluster.overview)
+            if overview and not (overview.under_replicated or overview.moving or overview.planned):
+                return
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _forget(self, name: NodeId) -> None:
         await self._take_down(name)

@@ -33,7 +33,7 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
         async def press(number: int) -> None:
             while (left := until - loop.time()) > 0:
                 try:
-                    await database.put(f"flood/{number % _KEYS}", value, timeout=left)
+                    await database.put(f"{{flood}}/{number % _KEYS}", value, timeout=left)  # all in one shard
                     came["written"] += 1
                 except Overloaded:
                     came["refused"] += 1

@@ -89,6 +89,8 @@ class Nemesis:
         other = names[fault.other % len(names)]
         if other == victim:
             other = names[(names.index(victim) + 1) % len(names)]
+        if fault.kind in ("wiped-disk", "members") and self._changes.is_moving_shards:
+            return
         self.done[fault.kind] += 1
         words = " ".join(filter(None, (fault.kind, fault.how)))
         self._say(f"  {fault.at_s:6.1f} s  {words} {victim} for {fault.lasts_s:.2f} s")

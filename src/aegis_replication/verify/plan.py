@@ -15,9 +15,6 @@ KINDS: Final = (
 NODES_MIN: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
 """What needs others: a link, or a majority without the one that it strikes."""
 
-UNSHARDED_KINDS: Final = ("flood", "wiped-disk", "members")
-"""The faults that address a cluster's only group."""
-
 GAP_SECONDS: Final = 1.2  # mean, between the beginnings of two faults
 CALM_SECONDS: Final = 1.0  # before the first
 SIDEWAYS: Final = ("isolated", "halves", "one-way", "one-way-to-all", "one-link", "ring", "reset", "flapping")

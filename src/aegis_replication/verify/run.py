@@ -14,7 +14,6 @@ import msgspec
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.link_proxy import LinkProxy
-from aegis_replication.observability.rows import home_of
 from aegis_replication.processes import LocalProcesses, local_sharding
 from aegis_replication.verify.bank import Bank, BankClient
 from aegis_replication.verify.changes import CLUSTER, trouble_path
@@ -23,7 +22,7 @@ from aegis_replication.verify.flood import TAKEN_BYTES_MAX
 from aegis_replication.verify.history import History
 from aegis_replication.verify.judgement import Judgement, judge
 from aegis_replication.verify.nemesis import Nemesis
-from aegis_replication.verify.plan import KINDS, NODES_MIN, UNSHARDED_KINDS, Fault, draw_faults
+from aegis_replication.verify.plan import KINDS, NODES_MIN, Fault, draw_faults
 from aegis_replication.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication.verify.stalls import explain
 
@@ -61,7 +60,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     live: bool  # level within 60 s after all was made well again
     clean: bool  # no node ended by a bug of ours, grew without bound, or left a change of members undone
     faults: dict[str, int]
-    elections: int
+    elections: int  # in all groups
     ended_by_themselves: int  # nodes; on a full or broken disk that is how they refuse
     nodes: int
     clients: int
@@ -140,8 +139,6 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories hard to judge")
     if plan.workload == "bank" and plan.keys < 2:
         raise InvalidArgument(f"--keys {plan.keys}: money needs 2 accounts at least")
-    if plan.shards is not None and (unfit := [kind for kind in plan.faults if kind in UNSHARDED_KINDS]):
-        raise InvalidArgument(f"--faults {','.join(unfit)}: these strike only clusters without shards; leave them out")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
@@ -229,6 +226,8 @@ class _Run:
         """Wait until all nodes are level, and read every key once more; why not, if that doesn't come about."""
         self.say("healed; waiting until all nodes are level")
         try:
+            if self.plan.shards is not None:
+                await asyncio.to_thread(self.cluster.wait_at_rest, timeout=LEVEL_SECONDS)
             await asyncio.to_thread(self.cluster.wait_caught_up, timeout=LEVEL_SECONDS)
         except Unavailable as error:
             return str(error)
@@ -249,8 +248,8 @@ class _Run:
         return connect(f"aegis://{self.cluster.endpoints}", cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
 
     async def _term(self) -> int:
-        answers = await asyncio.to_thread(self.cluster.status)
-        return max((home_of(answer)["term"] for answer in answers.values() if answer), default=0)
+        """Return the sum of the terms of all groups."""
+        return sum((await asyncio.to_thread(self.cluster.terms)).values())
 
     def report(self, judgement: Judgement, not_live: str) -> VerifyReport:
         """The figures of registers."""
@@ -310,11 +309,9 @@ async def _is_settled(database: Client) -> bool:
     return True
 
 
-def faults_of(text: str, *, is_sharded: bool = False) -> tuple[str, ...]:
+def faults_of(text: str) -> tuple[str, ...]:
     """The kinds named in "kill,pause", each once; "none" and "all" are words of their own."""
     if text == "none":
         return ()
-    if text == "all" and is_sharded:
-        return tuple(kind for kind in KINDS if kind not in UNSHARDED_KINDS)
     named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(named))
