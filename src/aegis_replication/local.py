@@ -144,6 +144,7 @@ async def restore(
     *,
     cluster: str,
     node_id: int | str = "n1",
+    nodes: Iterable[int | str] = (),
     same_cluster: bool = False,
 ) -> Restored:
     """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
@@ -156,6 +157,9 @@ async def restore(
     `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
     are gone for good, `same_cluster=True` allows the old name.
 
+    The shards of a backup can be spread over several founders: make the same call for each of `nodes`, and open them
+    with each other as `peers`.
+
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
@@ -167,6 +171,7 @@ async def restore(
         node=make_node_id(node_id),
         now_ms=time.time_ns() // 1_000_000,
         random=SystemRandom(),
+        nodes=nodes,
         same_cluster=same_cluster,
     )
 

@@ -51,8 +51,10 @@ ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the o
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
 COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP, ROUTES, MANAGE = range(16, 25)
-LOGIN, ACCESS = range(27, 29)
-REQUEST_KINDS: Final = frozenset((COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS))
+LOGIN, ACCESS, SHARD_BACKUP = range(27, 30)
+REQUEST_KINDS: Final = frozenset(
+    (COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS, SHARD_BACKUP)
+)
 """The requests that reach a node. Its ports answer a PING themselves."""
 
 REPLY: Final = 32

@@ -4,7 +4,6 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -120,14 +119,12 @@ async def test_a_lost_node_and_the_repair_of_its_shards_are_told(local: LocalClu
     assert [kind for kind in kinds if kind != "moving"] == ["under_replicated", "moved", "replicated"]
 
 
-def test_what_cannot_be_done_is_refused_by_name(tmp_path: Path) -> None:
+def test_what_cannot_be_done_is_refused_by_name() -> None:
     async def main() -> None:
         async with LocalCluster(1, shards=2) as sharded, LocalCluster(1) as whole:
             cluster = Cluster(sharded.client())
             with pytest.raises(InvalidCommand, match="has no shards"):
                 await Cluster(whole.client()).rebalance()
-            with pytest.raises(InvalidCommand, match="aegis export"):
-                await cluster.client.backup(tmp_path / "backup")
             with pytest.raises(InvalidArgument, match="no shard 99"):
                 await cluster.move(99, "n1", "n2")
             with pytest.raises(UnknownMember, match="n9"):
@@ -138,5 +135,3 @@ def test_what_cannot_be_done_is_refused_by_name(tmp_path: Path) -> None:
                 await cluster.set_policy(replace_after=float("inf"))
 
     run(main())
-
-    assert [*tmp_path.iterdir()] == []

@@ -95,5 +95,5 @@ async def test_what_needs_a_single_group_refuses_a_sharded_directory(tmp_path: P
         await start_and_stop(tmp_path, state_machine=Tally)
     with pytest.raises(ConfigError, match="holds shards"):
         await aegis.RaftNode(aegis.RaftConfig("n1"), tmp_path).start()
-    with pytest.raises(ChangeRefused, match=r"sharded cluster.*aegis import"):
+    with pytest.raises(ChangeRefused, match="sharded cluster"):
         read_survivor(tmp_path)

@@ -159,7 +159,7 @@ def single_copies():
         (wire.MANAGE, 0, b"\xc1", "not a request about shards"),
         (wire.ADMIN, 0, encode_admin(Remove("n2")), "aegis node decommission n2"),
         (wire.ADMIN, 2, encode_admin(Transfer()), "aegis shard move"),
-        (wire.BACKUP, 0, b"", "aegis export"),
+        (wire.BACKUP, 0, b"", "SHARD_BACKUP"),
     ],
 )
 def test_a_bad_request_is_refused_with_the_way_out(single_copies, kind, group, body, said):

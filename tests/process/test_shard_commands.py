@@ -5,6 +5,9 @@ import json
 import time
 from itertools import islice
 
+import pytest
+
+from aegis_replication import connect
 from aegis_replication.cli import endings
 from aegis_replication.cli.main import main
 from aegis_replication.demo import check
@@ -28,7 +31,7 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
     lines = [{"key": f"k{number:03}", "value": str(number)} for number in range(100)]
     (tmp_path / "keys.jsonl").write_text("\n".join(map(json.dumps, lines)))
     aegis("import", str(tmp_path / "keys.jsonl"))
-    aegis("backup", str(tmp_path / "backup"), code=endings.USAGE)
+    aegis("backup", str(tmp_path / "backup"))
     aegis("node", "decommission", "n1", code=endings.CONFLICT)
 
     cluster.add("n4").start()
@@ -61,3 +64,53 @@ def test_the_proof_holds_on_shards_while_a_node_joins_and_another_is_lost(cluste
     assert (list(report["replicas_per_node"]), report["spread"]) == ([2, 2, 2], 0)
     assert report["moves"] >= 2
     assert report["bytes_moved_ratio"] > 0
+
+
+@pytest.mark.long
+def test_keys_go_from_one_group_into_shards_and_through_a_backup_onto_other_nodes(cluster_of, tmp_path, capfd):
+    def aegis(*words: object, at=None) -> str:
+        where = ["--endpoints", at.endpoints, "--timeout", str(HUNG_SECONDS)] if at else []
+        ended = main([*map(str, words), *where])
+        out, err = capfd.readouterr()
+        assert ended == endings.OK, err
+        return out
+
+    async def put_and_scan(cluster, new):
+        async with connect(cluster.endpoints, timeout=HUNG_SECONDS) as db:
+            await asyncio.gather(*(db.put(key, value) for key, value in new.items()))
+            return {item.key: item.value async for item in db.scan()}
+
+    items = {bytes([number]): bytes([number]) * 2 for number in range(256)}
+    items |= {b"empty": b"", b"{tag} \r\n": "\ufeff\u2028".encode(), b"large": bytes(2**20), b"k" * 1024: b"null"}
+    old, sharded, restored = cluster_of(count=1), cluster_of(count=1, options=("--shards", "4")), cluster_of(count=2)
+    old.start()
+    sharded.start()
+    asyncio.run(put_and_scan(old, items))
+
+    aegis("export", tmp_path / "all.jsonl", at=old)
+    aegis("import", tmp_path / "all.jsonl", at=sharded)
+    aegis("backup", file := tmp_path / "backup", at=sharded)
+    for name, node in restored.nodes.items():
+        whose = ("--data", node.directory, "--name", name, "--cluster", "tests", "--same-cluster")
+        aegis("snapshot", "restore", file, *whose, "--nodes", "n1,n2")
+    restored.start()
+
+    assert json.loads(aegis("snapshot", "inspect", file, "-o", "json"))["keys"] == len(items)
+    assert asyncio.run(put_and_scan(restored, {})) == items
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.parametrize(
+    ("words", "figure"),
+    [
+        ("shards --groups 2 --local 1 --idle --seconds 0.1 --warmup-seconds 0", "cpu_percent"),
+        ("failover --shards 2 --rounds 1 --clients 1", "median_s"),
+    ],
+)
+def test_benchmarks_run_on_shards(tmp_path, capfd, words, figure):
+    ended = main(["bench", *words.split(), "--data", str(tmp_path), "-o", "json"])
+
+    out, err = capfd.readouterr()
+    assert ended == endings.OK, err
+    assert json.loads(out)[figure] >= 0

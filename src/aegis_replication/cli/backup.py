@@ -31,6 +31,7 @@ restore_app = App(
         "aegis node start --name r1 --data ./r1 --cluster orders-restored --peer-listen 127.0.0.1:7481",
         "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
         "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
+        "aegis snapshot restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
     ),
 )
 
@@ -49,7 +50,7 @@ def backup(
     """Write the state of a running cluster to FILE: all that was acknowledged before, of one moment, checksummed.
 
     The leader saves a snapshot, and it is fetched at the pace of this side; the cluster goes on meanwhile. FILE appears
-    when it is complete and verified.
+    when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
 
     Parameters
     ----------
@@ -70,7 +71,9 @@ def backup(
 
     with progress() as shown:
         head = run(main(shown))
-    if format.output == "table":
+    if format.output == "table" and head.shards:
+        say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) as of one moment")
+    elif format.output == "table":
         say(f"aegis: {file}: cluster {head.cluster} up to entry {head.index} of term {head.term}, by {head.node}")
     else:
         with report(f"{file} is written"):
@@ -85,6 +88,7 @@ def restore(
     data: Path,
     name: str,
     cluster: str,
+    nodes: str = "",
     same_cluster: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> None:
@@ -102,11 +106,15 @@ def restore(
         The first node's name.
     cluster
         The new cluster's name.
+    nodes
+        Spread the shards of the backup over these founders, such as r1,r2,r3,r4: give the same command for each of
+        them, with its own --name and --data. Without it, the first node holds all shards until others join.
     same_cluster
         Let it have the name of the cluster that was backed up, whose nodes are all gone for good.
     """
     if file.is_dir():
         raise InvalidArgument(f"{file} is a directory: name a file that `aegis backup` made")
+    founders = [each.strip() for each in nodes.split(",") if each.strip()]
     with progress() as shown:
         restored = restore_backup(
             file,
@@ -115,15 +123,18 @@ def restore(
             node=name,
             now_ms=time.time_ns() // 1_000_000,
             random=SystemRandom(),
+            nodes=founders,
             same_cluster=same_cluster,
             on_progress=follow(shown, "restoring, pieces"),
         )
         shown.end()
     if format.output == "table":
-        say(
-            f"aegis: {data}: node {restored.node} of the new cluster {restored.cluster}, with entry "
-            f"{restored.backup.index} of {restored.backup.cluster}. Start it without --peers, the others with --join"
-        )
+        head, others = restored.backup, ", ".join(each for each in founders if each != name)
+        held = f"{len(restored.shards)} of {head.shards} shards" if head.shards else f"entry {head.index}"
+        advice = "Start it without --peers, the others with --join"
+        if others:
+            advice = f"Restore the same file on {others}, and start all of them with --peers"
+        say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
         with report(f"{data} is restored"):

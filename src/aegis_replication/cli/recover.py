@@ -1,4 +1,4 @@
-"""The command `aegis cluster recover`: compare the survivors of a lost majority, and go on with one of them."""
+"""The command `aegis cluster recover`: compare the survivors of a lost majority, and go on with them."""
 
 import time
 from pathlib import Path
@@ -8,17 +8,20 @@ from typing import Annotated
 import msgspec
 from cyclopts import App, Parameter
 
+from aegis_replication.cli import shard_recovery
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_record, print_rows, report, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.offline.recovering import Survivor, best_of, read_survivor, recover_alone
+from aegis_replication.storage.inspection import Inspection
 
 app = App(
     name="recover",
     help_epilogue=examples(
         "aegis cluster recover ./n1 ./n2               # which of the survivors knows most?",
         "aegis cluster recover ./n2 --unsafe",
+        "aegis cluster recover ./n1 ./n2 --unsafe      # with shards: all survivors together",
         "aegis node start --name n2 --data ./n2 --listen 127.0.0.1:7490 --peer-listen 127.0.0.1:7491",
         "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7500 --peer-listen 127.0.0.1:7501 "
         "--join 127.0.0.1:7490",
@@ -29,21 +32,36 @@ Flag = Annotated[bool, Parameter(negative=())]
 
 
 @app.default
-def recover(*directories: Path, unsafe: Flag = False, yes: Flag = False, format: Format = FORMAT) -> None:
+def recover(
+    *directories: Path, unsafe: Flag = False, abandon: str = "", yes: Flag = False, format: Format = FORMAT
+) -> None:
     """Make one survivor the only voter, when a majority of the voters is lost for good. May lose acknowledged writes.
 
     Without --unsafe it changes nothing and shows what each directory knows: take the one with the highest last term,
     then index. Nodes must not run on them.
 
+    With shards, name all survivors, also with --unsafe. They become the only nodes, and each shard goes on from its
+    best copy among them.
+
     Parameters
     ----------
     directories
-        Data directories of stopped nodes of one group; exactly one with --unsafe.
+        Data directories of stopped nodes of one cluster; without shards, exactly one with --unsafe.
     unsafe
-        Do it, on this one directory.
+        Do it.
+    abandon
+        Shards that no survivor holds and that are to begin empty, such as 5,7.
     yes
-        Don't ask for the node's name first.
+        Don't ask for the node's name first; with shards, the cluster's.
     """
+    if directories and _is_sharded(directories[0]):
+        if unsafe:
+            shard_recovery.recover(directories, abandon, yes=yes, output=format.output)
+        else:
+            shard_recovery.show(directories, format.output)
+        return
+    if abandon:
+        raise InvalidArgument("--abandon is for the directories of a sharded cluster: leave it out")
     if not directories or (unsafe and len(directories) != 1):
         raise InvalidArgument("name the data directories to compare, or with --unsafe the one to go on with")
     survivors = [read_survivor(directory) for directory in directories]
@@ -68,6 +86,12 @@ def recover(*directories: Path, unsafe: Flag = False, yes: Flag = False, format:
     else:
         with report(f"{done.node} is the only voter"):
             print_record(msgspec.structs.asdict(done), format.output)
+
+
+def _is_sharded(directory: Path) -> bool:
+    """Whether `directory` is of a sharded cluster. Raises StorageError if it is no stopped node's."""
+    with Inspection(directory) as inspection:
+        return inspection.identity.is_sharded
 
 
 def _warn(survivor: Survivor) -> None:

@@ -109,6 +109,9 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
         with BackupReader(str(path)) as backup:
             head = msgspec.structs.asdict(backup.head)
             facts = _facts(path, backup.head.group, backup.meta, backup.pieces(), backup.piece_count)
+            if shards := sorted(backup.parts.keys() - {backup.head.group}):
+                parts = [_facts(path, shard, backup.parts[shard].meta, backup.pieces(shard), 0) for shard in shards]
+                facts |= {name: sum(part[name] for part in parts) for name in ("keys", "sessions")}
             print_record({"type": "backup", "size_bytes": backup.size, **head, **facts}, format.output)
     else:
         reader = _open(path)

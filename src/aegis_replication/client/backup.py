@@ -11,7 +11,9 @@ import msgspec
 from aegis_replication import __version__, wire
 from aegis_replication.admin import Members, encode_admin
 from aegis_replication.client.arguments import seconds_of
+from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.router import Router
+from aegis_replication.client.routes import RouteTable
 from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
 from aegis_replication.ids import DATA_GROUP
 from aegis_replication.log import EntryId
@@ -23,6 +25,7 @@ BACKUP_SECONDS: Final = 3600.0
 OnBackup: TypeAlias = Callable[[int, int], None]
 """Called with the bytes copied so far and the bytes in all. The first falls when the backup has to begin anew."""
 
+_TIMED_OUT: Final = "the backup timed out: give it more time (timeout)"
 _MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
 # Bytes in all, the bytes of this chunk, and the cluster and node that they come from.
 _CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
@@ -32,7 +35,9 @@ class BackupClient:
     """The part of a client that takes backups of a running cluster."""
 
     timeout: float
+    _exchange: Exchange
     _router: Router
+    _routes: RouteTable
 
     async def backup(
         self,
@@ -58,18 +63,22 @@ class BackupClient:
         leader's disk needs room for one snapshot. If another node takes over the leadership meanwhile, or a chunk comes
         damaged, the backup begins anew by itself.
 
+        A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
+        for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
+        that `on_progress` is told are estimates.
+
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.
-        Raises InvalidCommand if the cluster is sharded.
         """
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
         file = BackupWriter(os.fspath(path), overwrite=overwrite)
         was_damaged = False
         try:
-            found = self._router.new_call(
-                wire.ADMIN, "make a backup", encode_admin(Members()), min(self.timeout, seconds)
-            )
+            left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
+            if self._routes.map is not None:
+                return await self._back_up_shards(file, deadline, on_progress)
+            found = self._router.new_call(wire.ADMIN, "make a backup", encode_admin(Members()), left)
             self._router.send(found)
             await found.future
             while True:
@@ -89,6 +98,16 @@ class BackupClient:
         except BaseException:
             file.drop()
             raise
+
+    async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
+        """Write the catalog and all shards to `file`."""
+        from aegis_replication.client.shard_backup import ShardBackup
+
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take()
+        except TimeoutError:
+            raise DeadlineExceeded(_TIMED_OUT) from None
 
     async def _copy(
         self, snapshot: EntryId, file: BackupWriter, deadline: float, on_progress: OnBackup | None
@@ -116,7 +135,7 @@ class BackupClient:
         """Send the leader a BACKUP request, and return the body of its answer."""
         left = deadline - asyncio.get_running_loop().time()
         if left <= 0:
-            raise DeadlineExceeded("the backup timed out: give it more time (timeout)")
+            raise DeadlineExceeded(_TIMED_OUT)
         call = self._router.new_call(wire.BACKUP, what, body, left)
         self._router.send(call)
         return await call.future

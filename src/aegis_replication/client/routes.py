@@ -65,6 +65,10 @@ class RouteTable:
         addresses = self._addresses | self._exchange.links.addresses()
         return [addresses[node] for node in self.map[shard].voters if node in addresses]
 
+    def all_addresses(self) -> list[str]:
+        """Return all known addresses of nodes, also if they are more than the client keeps as endpoints."""
+        return [*dict.fromkeys([*self._addresses.values(), *self._exchange.endpoints])]
+
     # --- fetching ---
 
     async def _fetch_for_all(self) -> None:

@@ -45,8 +45,9 @@ def recover(
     if snapshot is not None:
         at = EntryId(snapshot.term, snapshot.configuration_index)
         configuration = decode_configuration(snapshot.configuration)
-        if not hard_state.origin and configuration.origin == configuration.incarnations.get(node):
-            # This very directory began the cluster, with a backup.
+        directories = configuration.incarnations
+        if not hard_state.origin and (configuration.origin == directories.get(node) or not directories):
+            # This very directory began the cluster with a backup: alone, or with others that it hasn't met.
             hard_state = msgspec.structs.replace(hard_state, origin=configuration.origin)
         stack = ConfigurationStack(at, configuration)
         base_stamp = snapshot.stamp if recovered.base == snapshot.id else 0

@@ -55,6 +55,7 @@ class Commands:
         "applied",
         "halted",
         "intake",
+        "pauses",
         "proposals",
         "unapplied",
         "unfinished_entry",
@@ -85,6 +86,8 @@ class Commands:
         self._commit_ms = 0.0
         # Number of the last write that the host was given, until it is durable; then 0.
         self.write_in_flight = 0
+        # How many backups of all shards keep this leader from proposing commands.
+        self.pauses = 0
         # Committed entries that are not applied yet, in log order.
         self.unapplied: deque[Entry] = deque()
         # What is left of the first entry of `unapplied` if a turn ended within it. Until it is finished, the machine
@@ -104,8 +107,8 @@ class Commands:
         With quick networks and disks, one entry at a time costs the least work per command, and a command waits for
         less than a commit takes. Where commits take long, two entries may be on their way at once.
         """
-        if self.write_in_flight or not self._raft.may_propose:
-            return False  # commands gather for as long as a flush or a hand-over takes
+        if self.write_in_flight or self.pauses or not self._raft.may_propose:
+            return False  # commands gather for as long as a flush, a pause or a hand-over takes
         waiting = self._waiting
         return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)
 

@@ -41,7 +41,7 @@ from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.shard.reports import Report, Settle
 
-_ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE)
+_ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE, wire.SHARD_BACKUP)
 
 
 class ReplicationEngine:

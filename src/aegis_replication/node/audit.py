@@ -12,10 +12,11 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.ids import NodeId
 from aegis_replication.management import decode_management
 from aegis_replication.security.permissions import is_description
+from aegis_replication.shard.backups import Pause, decode_backup_request
 
 log = logging.getLogger("aegis.audit")
 
-AUDITED_KINDS: Final = frozenset((wire.ACCESS, wire.ADMIN, wire.MANAGE, wire.BACKUP))
+AUDITED_KINDS: Final = frozenset((wire.ACCESS, wire.ADMIN, wire.MANAGE, wire.BACKUP, wire.SHARD_BACKUP))
 
 _CHARACTERS_MAX: Final = 4500  # of an order; the longest prefix fits, escaped
 _OUTCOMES: Final = {wire.OK: "done", wire.UNKNOWN: "unknown"}
@@ -57,6 +58,8 @@ def _describe(kind: int, body: bytes) -> str:
             return "" if change is None else describe_change(change)
         if kind == wire.BACKUP:
             return "" if body else "begin a backup"
+        if kind == wire.SHARD_BACKUP:
+            return "begin a backup" if isinstance(decode_backup_request(body), Pause) else ""
         if is_description(kind, body):
             return ""
         return ascii(decode_admin(body) if kind == wire.ADMIN else decode_management(body))

@@ -75,18 +75,14 @@ def read_survivor(
     """
     with Inspection(directory, files=files) as inspection:
         if inspection.identity.is_sharded:
-            raise ChangeRefused(
-                f"{os.fspath(directory)} is of a sharded cluster, which can't be recovered from one survivor: each "
-                "shard has a majority of its own. Start the missing nodes, or begin a new cluster and fill it with "
-                "`aegis import`; docs/recovery.md says how to read what the survivors hold"
-            )
+            raise ChangeRefused(f"{os.fspath(directory)} is of a sharded cluster: name only directories of one kind")
         found = inspection.groups().get(group)
         whose = inspection.identity
     configuration = configuration_of(found) if found is not None else Configuration()
     if found is None or not configuration.members:
         raise ChangeRefused(f"{os.fspath(directory)}: node {whose.node} was never a member: it knows of nobody's data")
     check_format(configuration.format, f"{os.fspath(directory)}: its group")
-    last = _last(found)
+    last = last_entry(found)
     return Survivor(
         os.fspath(directory),
         whose.cluster,
@@ -124,7 +120,7 @@ def recover_alone(
     storage = DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)
     try:
         found = storage.recover()[group]
-        old, last = configuration_of(found), _last(found)
+        old, last = configuration_of(found), last_entry(found)
         identity = storage.identity.renewed(random.getrandbits(64))
         # The new incarnation is written first. If the process ends after that, the old cluster refuses the node, and
         # the call can be made again.
@@ -145,7 +141,7 @@ def recover_alone(
             origin=identity.incarnation,  # from now on the logs of lost voters count as those of another cluster
         )
         term = found.hard_state.term + 1  # later than any that this node has seen
-        stamp = _last_stamp(found) + 1
+        stamp = last_stamp(found) + 1
         payload, format = configuration.encode(), old.format
         entry = make_entry(group, term, last.index + 1, Kind.CONFIGURATION, payload, stamp=stamp, format=format)
         state = HardState(term, survivor.node, identity.incarnation)
@@ -173,13 +169,13 @@ def configuration_of(found: RecoveredGroup) -> Configuration:
     return decode_configuration(found.snapshot.configuration) if found.snapshot is not None else Configuration()
 
 
-def _last(found: RecoveredGroup) -> EntryId:
+def last_entry(found: RecoveredGroup) -> EntryId:
     """Return the last entry of the log, or of the snapshot if that reaches further."""
     last = found.entries[-1].id if found.entries else found.base
     return max(last, found.snapshot.id) if found.snapshot is not None else last
 
 
-def _last_stamp(found: RecoveredGroup) -> int:
+def last_stamp(found: RecoveredGroup) -> int:
     """Return the highest stamp of the log and the snapshot."""
     stamp = found.snapshot.stamp if found.snapshot is not None else 0
     return max(stamp, found.entries[-1].stamp) if found.entries else stamp

@@ -1,18 +1,24 @@
-"""Restoring a backup: it becomes the data directory of one node, the first of a new cluster that all others join."""
+"""Restoring a backup: it becomes the data directory of a node that founds a new cluster."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count
 from random import Random
 from typing import TypeAlias
 
 import msgspec
+import xxhash
 
+from aegis_replication.arguments import several
+from aegis_replication.consensus.changes import MEMBERS_MAX
 from aegis_replication.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
-from aegis_replication.ids import NodeId, node_id
+from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId, node_id
 from aegis_replication.log import SnapshotMeta, check_format
+from aegis_replication.offline.refounding import Refounding, save_snapshot
+from aegis_replication.state_machine.catalog import catalog_machine, catalog_of
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
-from aegis_replication.storage.base import Identity
+from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity
 from aegis_replication.storage.directory import create_from_snapshots, read_identity
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.segments import SEGMENT_BYTES
@@ -20,6 +26,8 @@ from aegis_replication.storage.snapshots import FileSnapshots
 
 OnProgress: TypeAlias = Callable[[int, int], None]
 """Called with the number of pieces written so far, and of all."""
+
+_Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes]]]
 
 _ALWAYS_THERE = frozenset(("lost+found",))  # a directory that is a file system of its own has this
 
@@ -32,6 +40,7 @@ class Restored(msgspec.Struct, frozen=True):
     node: NodeId
     incarnation: int
     backup: BackupHead
+    shards: tuple[GroupId, ...] = ()  # that the directory holds
 
 
 def restore(
@@ -42,6 +51,7 @@ def restore(
     node: NodeId,
     now_ms: int,
     random: Random,
+    nodes: Iterable[int | str] = (),
     same_cluster: bool = False,
     on_progress: OnProgress | None = None,
     files: Files | None = None,
@@ -52,6 +62,9 @@ def restore(
     The sessions of clients come along: a command that was applied before the backup is still applied once. Leases are
     off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
     would take this one for theirs, unless `same_cluster` says that they are gone for good. `now_ms` is Unix time.
+
+    Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
+
     Raises StorageError when something is in `directory`, CorruptRecord when the backup is damaged, WrongIdentity.
     """
     root, name, files = os.fspath(directory), node_id(node), files or RealFiles()
@@ -65,40 +78,76 @@ def restore(
                 "Give the new cluster another name, or say that the old one is gone for good (--same-cluster; "
                 "same_cluster=True in a program)"
             )
-        for _ in backup.pieces():  # the whole backup is verified before anything is made
-            pass
-        identity = Identity(cluster, name, random.getrandbits(64))
-        meta = _first_meta(backup, identity, now_ms)
+        founders = _founders(backup, name, nodes)
+        backup.verify()  # before anything is made
+        for part in backup.parts.values():
+            old = decode_configuration(part.meta.configuration)
+            check_format(old.format, f"{backup.path}: the group that it is from")
+        head = backup.head
+        identity = Identity(cluster, name, random.getrandbits(64), FORMAT_SHARDED if head.shards else FORMAT_FIRST)
+        if head.shards:
+            first = _share(backup, identity, founders, now_ms)
+        else:
+            first = {head.group: (_first_meta(backup, identity, now_ms), backup.pieces())}
+        written, total = count(1), sum(backup.parts[group].piece_count for group in first)
+
+        def counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
+            """Yield `pieces`, and report the progress after each."""
+            for piece in pieces:
+                yield piece
+                if on_progress is not None:
+                    on_progress(next(written), total)
 
         def fill(snapshots: FileSnapshots) -> None:
-            """Save the backup's state as the first snapshot."""
-            writer = snapshots.create(backup.head.group, meta)
-            try:
-                for count, piece in enumerate(backup.pieces(), 1):
-                    writer.write(piece)
-                    if on_progress is not None:
-                        on_progress(count, backup.piece_count)
-                writer.finish()
-            except BaseException:
-                writer.abort()
-                raise
+            """Save the backup's states as the first snapshots."""
+            for group, (meta, pieces) in first.items():
+                save_snapshot(snapshots, group, meta, counted(pieces))
 
         create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
-        return Restored(root, cluster, name, identity.incarnation, backup.head)
+        return Restored(root, cluster, name, identity.incarnation, head, tuple(sorted(first.keys() - {head.group})))
+
+
+def _founders(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
+    """Return the nodes that begin the new cluster, in order. Raises InvalidArgument."""
+    names = sorted(map(node_id, several("nodes", nodes))) or [node]
+    if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
+        raise InvalidArgument(f"nodes = {','.join(names)}: name up to {MEMBERS_MAX}, each once, {node} among them")
+    if len(names) > 1 and not backup.head.shards:
+        raise InvalidArgument(f"{backup.path} has no shards to divide: restore it on one node, and let the others join")
+    return names
+
+
+def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
+    """Return the first snapshots of one founder of a sharded cluster: the new catalog, and its shards."""
+    head, machine = backup.head, catalog_machine()
+    if len(founders) == 1:
+        new = Refounding({identity.node: identity.incarnation}, identity.incarnation)
+    else:
+        # Each founder must compute the same bytes. Another file or list gives another origin, which is refused.
+        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders)))
+        new, now_ms = Refounding(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
+    machine.restore(backup.pieces())
+    catalog = catalog_of(machine)
+    if differing := catalog.placements.keys() ^ (backup.parts.keys() - {CATALOG_GROUP}):
+        raise StorageError(f"{backup.path}: its catalog and its parts differ in shard {min(differing)}: take another")
+    factor = min(catalog.sharding.replication_factor, len(founders))
+    first: _Snapshots = {}
+    for position, shard in enumerate(catalog.shards):
+        voters = tuple(founders[(position + replica) % len(founders)] for replica in range(factor))
+        meta = new.add_shard(msgspec.structs.replace(shard, voters=voters), backup.parts[shard.id].meta)
+        if identity.node in voters:
+            first[shard.id] = meta, backup.pieces(shard.id)
+    first[CATALOG_GROUP] = new.catalog(machine, backup.meta, _note(head, ", ".join(founders), now_ms), {})
+    return first
 
 
 def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> SnapshotMeta:
     """Return the meta of the new cluster's first snapshot: its one voter, and a note of the backup."""
     old = decode_configuration(backup.meta.configuration)
-    head = backup.head
-    check_format(old.format, f"{backup.path}: the group that it is from")
     configuration = make_configuration(
         (identity.node,),
         incarnations={identity.node: identity.incarnation},
-        interventions=(
-            *old.interventions,
-            Intervention("restored", identity.node, now_ms, head.term, head.index, f"from cluster {head.cluster}"),
-        ),
+        interventions=(*old.interventions, _note(backup.head, identity.node, now_ms)),
         format=old.format,
         access=old.access,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
@@ -106,6 +155,11 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
     return msgspec.structs.replace(
         backup.meta, configuration=configuration.encode(), configuration_index=backup.meta.index
     )
+
+
+def _note(head: BackupHead, where: str, now_ms: int) -> Intervention:
+    """Return the note that the new cluster keeps of its backup."""
+    return Intervention("restored", where, now_ms, head.term, head.index, f"from cluster {head.cluster}")
 
 
 def _check_empty(files: Files, root: str) -> None:

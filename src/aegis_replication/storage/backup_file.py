@@ -1,10 +1,12 @@
-"""The file of a backup: a description, then a snapshot's file. docs/data-files.md has its format.
+"""The file of a backup: a description, then a snapshot's file for each group. docs/data-files.md has its format.
 
-The snapshot's bytes are those of the node's own file. So every checksum in them was made by that node.
+Format 1 holds the only group of a cluster. Format 2 holds a catalog and its shards, each behind its length.
 """
 
 import os
+from collections import deque
 from collections.abc import Iterator
+from contextlib import contextmanager
 from struct import Struct as Layout
 from typing import Final
 from zlib import crc32
@@ -15,17 +17,19 @@ from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, Inc
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles, is_full
-from aegis_replication.storage.snapshot_format import CHECKSUM, is_sealed, seal
+from aegis_replication.storage.snapshot_format import CHECKSUM, Framing, is_sealed, pack_head, seal
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 
-BACKUP_FORMAT_VERSION: Final = 1
+BACKUP_FORMAT_VERSION: Final = 2
 _MAGIC: Final = b"AEGISBAK"
 _HEAD = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
+_LENGTH = Layout("<Q")  # bytes of the snapshot that follows
+_SIZE_DIGITS: Final = 20
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
 _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024
 
 
-class BackupHead(msgspec.Struct, frozen=True, gc=False):
+class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The description of a backup, which its file holds as JSON. Fields of later formats have a default."""
 
     cluster: str
@@ -36,6 +40,7 @@ class BackupHead(msgspec.Struct, frozen=True, gc=False):
     taken_unix_ms: int
     snapshot_bytes: int
     version: str  # of the program that wrote it
+    shards: int = 0  # how many follow the catalog, which `node`, `group`, `term` and `index` are about; 0: no shards
 
 
 class BackupWriter:
@@ -51,24 +56,49 @@ class BackupWriter:
         self._files = files or RealFiles()
         self._handle = -1
         self._offset = self._synced = 0
+        self._head: BackupHead
+        # Of the group that is being written piece by piece: where its length stands, and its checksums.
+        self._part_offset = 0
+        self._framing: Framing
 
     def begin(self, head: BackupHead) -> None:
         """Begin the file, and drop what was written before. Raises StorageError if it can't be written."""
         self.drop()
-        description = msgspec.json.encode(head)
-        data = _HEAD.pack(_MAGIC, BACKUP_FORMAT_VERSION, 0, len(description)) + description
+        self._head = head
         try:
             self._handle = self._files.open(self._aside, "create")
         except OSError as error:
             raise StorageError(f"{self._aside}: {error.strerror}: name a file that can be written") from None
         self._offset = self._synced = 0
-        self.append(seal(data))
+        self.append(_pack_description(head))
+
+    def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
+        """Begin the snapshot of the next group of a sharded cluster. Raises DiskFailed."""
+        head = pack_head(group, meta, self._head.cluster)
+        self._part_offset, self._framing = self._offset, Framing(head)
+        self.append(_LENGTH.pack(0) + head)
+
+    def append_piece(self, piece: bytes) -> None:
+        """Append one piece of the group's state. Raises DiskFailed."""
+        self.append(self._framing.piece_head(piece) + piece)
+
+    def end_part(self) -> None:
+        """End the group's snapshot, and enter its length before it and in the description. Raises DiskFailed."""
+        self.append(self._framing.trailer())
+        size = self._offset - self._part_offset
+        self._head = msgspec.structs.replace(self._head, snapshot_bytes=self._head.snapshot_bytes + size)
+        self._write(_LENGTH.pack(size - _LENGTH.size), self._part_offset)
+        self._write(_pack_description(self._head), 0)
 
     def append(self, data: bytes) -> None:
         """Append bytes of the snapshot's file. Raises DiskFailed."""
+        self._write(data, self._offset)
+
+    def _write(self, data: bytes, offset: int) -> None:
+        """Write at `offset`, and flush if many bytes wait for that. Raises DiskFailed."""
         try:
-            self._files.pwritev(self._handle, (data,), self._offset)
-            self._offset += len(data)
+            self._files.pwritev(self._handle, (data,), offset)
+            self._offset = max(self._offset, offset + len(data))
             if self._offset - self._synced >= _SYNC_EVERY_BYTES:
                 self._files.sync(self._handle)
                 self._synced = self._offset
@@ -76,19 +106,19 @@ class BackupWriter:
             full = " The disk is full: make room." if is_full(error) else ""
             raise DiskFailed(f"{self._aside}: the backup can't be written: {error}.{full}") from error
 
-    def finish(self) -> None:
-        """Flush the file, read it back to verify it, and name it durably. Raises CorruptRecord or DiskFailed."""
+    def finish(self) -> BackupHead:
+        """Flush the file, verify it, name it durably, and return its head. Raises CorruptRecord or DiskFailed."""
         try:
             self._files.sync(self._handle)
             self._files.close(self._handle)
             self._handle = -1
             with BackupReader(self._aside, files=self._files) as backup:
-                for _ in backup.pieces():
-                    pass
+                backup.verify()
             self._files.rename(self._aside, self.path)
             self._files.sync_directory(os.path.dirname(self.path) or ".")
         except OSError as error:
             raise DiskFailed(f"{self.path}: the backup can't be written: {error}") from error
+        return self._head
 
     def drop(self) -> None:
         """Remove the unfinished file, if there is one."""
@@ -101,6 +131,23 @@ class BackupWriter:
             pass
         except OSError as error:
             raise StorageError(f"{self._aside}: {error.strerror}: name a file that can be written") from None
+
+
+def _pack_description(head: BackupHead) -> bytes:
+    """Return the first bytes of a backup. With shards their length doesn't depend on `snapshot_bytes`."""
+    description = msgspec.json.encode(head)
+    if head.shards:
+        description += b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
+    return seal(_HEAD.pack(_MAGIC, 2 if head.shards else 1, 0, len(description)) + description)
+
+
+class BackupPart(msgspec.Struct, frozen=True):
+    """The snapshot of one group in a backup."""
+
+    meta: SnapshotMeta
+    piece_count: int
+    start: int  # in the file
+    size_bytes: int
 
 
 class BackupReader:
@@ -120,24 +167,37 @@ class BackupReader:
                 raise
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror}: name a backup made by `aegis backup`") from None
+        self._files, self._handle = files, handle
         try:
             self.head, self._start = self._read_head(fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD.size))
-            size = files.size(handle)
-        finally:
-            files.close(handle)
-        expected = self._start + self.head.snapshot_bytes
-        if size != expected:
-            what = "it is cut off there" if size < expected else "something was added behind it"
-            raise CorruptBackup(path, min(size, expected), f"{expected:,} bytes in all", f"{size:,}: {what}")
-        try:
-            self._snapshot = SnapshotReader(files, path, start=self._start)
-        except CorruptRecord as error:
-            raise self._placed(error) from None
-        if (self._snapshot.group, self.meta.id) != (self.head.group, (self.head.term, self.head.index)):
-            raise CorruptBackup(path, self._start, f"the snapshot of its head, {self.head}", f"{self.meta.id}")
-        if self._snapshot.cluster not in ("", self.head.cluster):
-            of = f"one of cluster {self._snapshot.cluster}"
-            raise CorruptBackup(path, self._start, f"a snapshot of its head's cluster {self.head.cluster}", of)
+            if (size := files.size(handle)) != self.size:
+                what = "it is cut off there" if size < self.size else "something was added behind it"
+                raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
+            self.parts = self._find_parts()
+        except BaseException:
+            self.close()
+            raise
+
+    def _find_parts(self) -> dict[GroupId, BackupPart]:
+        """Return the snapshot of each group, with its head and trailer verified. Raises CorruptRecord."""
+        head, start, parts = self.head, self._start, dict[GroupId, BackupPart]()
+        while start < self.size:
+            size = head.snapshot_bytes
+            if head.shards:
+                size = int.from_bytes(self._files.pread(self._handle, _LENGTH.size, start), "little")
+                if start + _LENGTH.size + size > self.size:
+                    raise CorruptBackup(self.path, start, "the length of a snapshot", f"{size:,}")
+                start += _LENGTH.size
+            with self._open(start, size) as snapshot:
+                parts[snapshot.group] = BackupPart(snapshot.meta, snapshot.piece_count, start, size)
+            if snapshot.cluster not in ("", head.cluster):
+                of = f"one of cluster {snapshot.cluster}"
+                raise CorruptBackup(self.path, start, f"a snapshot of its head's cluster {head.cluster}", of)
+            start += size
+        found = {group: part.meta.id for group, part in parts.items()}
+        if found.get(head.group) != (head.term, head.index) or len(parts) != head.shards + 1:
+            raise CorruptBackup(self.path, self._start, f"the snapshot of its head, {head}", f"{found}")
+        return parts
 
     def _read_head(self, fixed: bytes, rest: bytes) -> tuple[BackupHead, int]:
         """Return the description, and the offset at which the snapshot begins."""
@@ -160,33 +220,43 @@ class BackupReader:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """The snapshot's meta: its last entry, and who the members were."""
-        return self._snapshot.meta
+        """The meta of the only group or the catalog: its last entry, and who the members were."""
+        return self.parts[self.head.group].meta
 
     @property
     def piece_count(self) -> int:
-        """The number of pieces in the snapshot."""
-        return self._snapshot.piece_count
+        """The number of pieces in all snapshots."""
+        return sum(part.piece_count for part in self.parts.values())
 
     @property
     def size(self) -> int:
         """The file's length in bytes."""
         return self._start + self.head.snapshot_bytes
 
-    def pieces(self) -> Iterator[bytes]:
-        """Yield the machine's pieces in order, verified as `SnapshotReader.pieces` does. Raises CorruptRecord."""
-        try:
-            yield from self._snapshot.pieces()
-        except CorruptRecord as error:
-            raise self._placed(error) from None
+    def pieces(self, group: GroupId | None = None) -> Iterator[bytes]:
+        """Yield the verified pieces of `group`, or else of the only group or the catalog. Raises CorruptRecord."""
+        part = self.parts[self.head.group if group is None else group]
+        with self._open(part.start, part.size_bytes) as snapshot:
+            yield from snapshot.pieces()
 
-    def _placed(self, error: CorruptRecord) -> CorruptRecord:
-        """Return the snapshot's error as one of the backup, with its offset in the whole file."""
-        return CorruptBackup(self.path, self._start + error.offset, error.expected, error.found)
+    def verify(self) -> None:
+        """Read all of the backup. Raises CorruptRecord."""
+        for group in self.parts:
+            deque(self.pieces(group), maxlen=0)
+
+    @contextmanager
+    def _open(self, start: int, size: int) -> Iterator[SnapshotReader]:
+        """Yield a reader of the snapshot at `start`. Its errors are raised with their offsets in the whole file."""
+        try:
+            yield SnapshotReader(self._files, self.path, part=(self._handle, start, size))
+        except CorruptRecord as error:
+            raise CorruptBackup(self.path, start + error.offset, error.expected, error.found) from None
 
     def close(self) -> None:
         """Close the file."""
-        self._snapshot.close()
+        if self._handle >= 0:
+            self._files.close(self._handle)
+            self._handle = -1
 
     def __enter__(self) -> "BackupReader":
         return self

@@ -209,7 +209,8 @@ class Inspection:
         with storage_errors(self.path):
             replayed = replay(self._chain(), self._segments.path_of)
             replayed.check_whole(self._segments.path_of)
-            newest = self._snapshots.find()
+            freed = replayed.gone - replayed.groups.keys()  # a start deletes what is left of their snapshots
+            newest = {group: meta for group, meta in self._snapshots.find().items() if group not in freed}
             for group, meta in newest.items():
                 deque(self._snapshots.pieces(group, meta.id), maxlen=0)
             for group, records in sorted(replayed.groups.items()):

@@ -62,6 +62,27 @@ def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str) -> bytes:
     return seal(HEAD.pack(MAGIC, FORMAT_VERSION, 0, group, len(packed)) + packed)
 
 
+class Framing:
+    """Makes the heads of a snapshot's pieces and its trailer, for a file that begins with `head`."""
+
+    __slots__ = ("_bytes", "_pieces", "_whole")
+
+    def __init__(self, head: bytes) -> None:
+        self._whole, self._pieces, self._bytes = crc32(head), 0, 0
+
+    def piece_head(self, piece: bytes) -> bytes:
+        """Count the next piece, and return the bytes that stand before it."""
+        head = PIECE.pack(len(piece), crc32(piece))
+        self._whole = crc32(head, self._whole)
+        self._pieces += 1
+        self._bytes += len(piece)
+        return head
+
+    def trailer(self) -> bytes:
+        """Return the bytes behind the last piece."""
+        return seal(TRAILER.pack(0, 0, self._pieces, self._bytes, self._whole))
+
+
 def unpack_meta(packed: bytes) -> tuple[SnapshotMeta, str]:
     """Return the meta and the cluster's name from the array in a head. Raises msgspec's errors."""
     return _META.decode(packed), _OWNER.decode(packed).cluster

@@ -25,15 +25,17 @@ from aegis_replication.storage.snapshot_format import (
 class SnapshotReader:
     """An open snapshot file. Its head and trailer are verified at once, the rest while `pieces` reads it."""
 
-    def __init__(self, files: Files, path: str, *, start: int = 0) -> None:
-        """The snapshot begins at byte `start` of the file. All other offsets, also in errors, are counted from there.
+    def __init__(self, files: Files, path: str, *, part: tuple[int, int, int] | None = None) -> None:
+        """`part` names a snapshot within a file that the caller keeps open: its handle, the first byte, and the size.
 
-        Raises CorruptRecord for a damaged head or trailer, and IncompatibleVersion for a later format.
+        All other offsets, also in errors, are counted from that byte. Raises CorruptRecord for a damaged head or
+        trailer, and IncompatibleVersion for a later format.
         """
-        self._files, self.path, self._start = files, path, start
-        self._handle = files.open(path, "read")
+        self._files, self.path, self._owns_file = files, path, part is None
+        self._handle, self._start, self.size = part or (files.open(path, "read"), 0, 0)
         try:
-            self.size = files.size(self._handle) - start
+            if part is None:
+                self.size = files.size(self._handle)
             self.group, self.meta, self.cluster, self._head = self._read_head()
             self.piece_count, self.piece_bytes, self._whole = self._read_trailer()
         except BaseException:
@@ -102,6 +104,6 @@ class SnapshotReader:
 
     def close(self) -> None:
         """Close the file."""
-        if self._handle >= 0:
+        if self._owns_file and self._handle >= 0:
             self._files.close(self._handle)
             self._handle = -1

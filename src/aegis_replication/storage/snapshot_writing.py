@@ -3,11 +3,10 @@
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
-from zlib import crc32
 
 from aegis_replication.errors import DiskFailed, LimitExceeded
 from aegis_replication.storage.files import Files, is_full
-from aegis_replication.storage.snapshot_format import PIECE, PIECE_BYTES_MAX, TRAILER, seal
+from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX, Framing
 
 _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024  # so that the last flush is short
 
@@ -69,7 +68,7 @@ class AppendedFile:
 class FileSnapshotWriter:
     """Writes a snapshot of this node's state. `flush` and `publish` may be called in another thread."""
 
-    __slots__ = ("_bytes", "_enter", "_file", "_pieces", "_publish", "_remove", "_whole")
+    __slots__ = ("_enter", "_file", "_framing", "_publish", "_remove")
 
     def __init__(
         self,
@@ -86,7 +85,7 @@ class FileSnapshotWriter:
         """
         self._file, self._publish, self._enter, self._remove = file, publish, enter, remove
         self._file.append([head])
-        self._whole, self._pieces, self._bytes = crc32(head), 0, 0
+        self._framing = Framing(head)
 
     def write(self, piece: bytes) -> None:
         """Append one piece of the machine's state. Raises DiskFailed, also on a full disk: call `abort` then."""
@@ -94,12 +93,8 @@ class FileSnapshotWriter:
             return
         if len(piece) > PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of a snapshot", len(piece), PIECE_BYTES_MAX)
-        head = PIECE.pack(len(piece), crc32(piece))
-        self._whole = crc32(head, self._whole)
-        self._pieces += 1
-        self._bytes += len(piece)
         with writing_snapshot(self._file.path):
-            self._file.append([head, piece])
+            self._file.append([self._framing.piece_head(piece), piece])
 
     def flush(self) -> None:
         """Flush what was written so far. May be called in another thread while nothing is written."""
@@ -114,9 +109,8 @@ class FileSnapshotWriter:
 
     def publish(self) -> int:
         """Write the trailer, and make the file durable under its name. Returns its size in bytes."""
-        trailer = TRAILER.pack(0, 0, self._pieces, self._bytes, self._whole)
         with writing_snapshot(self._file.path):
-            self._file.append([seal(trailer)])
+            self._file.append([self._framing.trailer()])
             self._publish(self._file)
         return self._file.size
 

@@ -315,6 +315,7 @@ def restore(
     *,
     cluster: str,
     node_id: int | str = "n1",
+    nodes: Iterable[int | str] = (),
     same_cluster: bool = False,
 ) -> Restored:
     """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
@@ -327,7 +328,12 @@ def restore(
     `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
     are gone for good, `same_cluster=True` allows the old name.
 
+    The shards of a backup can be spread over several founders: make the same call for each of `nodes`, and open them
+    with each other as `peers`.
+
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
-    return background().call(local.restore(backup, path, cluster=cluster, node_id=node_id, same_cluster=same_cluster))
+    return background().call(
+        local.restore(backup, path, cluster=cluster, node_id=node_id, nodes=nodes, same_cluster=same_cluster)
+    )

@@ -253,9 +253,12 @@ class BackupClient:
         leader's disk needs room for one snapshot. If another node takes over the leadership meanwhile, or a chunk comes
         damaged, the backup begins anew by itself.
 
+        A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
+        for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
+        that `on_progress` is told are estimates.
+
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.
-        Raises InvalidCommand if the cluster is sharded.
         """
         return self._thread.call(
             self._inner.backup(path, overwrite=overwrite, on_progress=on_progress, timeout=timeout)

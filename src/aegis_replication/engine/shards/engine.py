@@ -23,6 +23,7 @@ from aegis_replication.engine.events import (
 )
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.shards import steering
+from aegis_replication.engine.shards.backups import ShardBackups
 from aegis_replication.engine.shards.freeing import Freeing
 from aegis_replication.engine.shards.gathering import Gathering
 from aegis_replication.engine.shards.manager import Manager
@@ -66,6 +67,7 @@ class ShardedEngine(ReplicationEngine):
         "_period_ms",
         "_saved",
         "_settler",
+        "backups",
         "freeing",
         "manager",
     )
@@ -100,6 +102,7 @@ class ShardedEngine(ReplicationEngine):
         # By shard: when this node may try again to hand it over to its wanted leader.
         self._handover_ms: dict[GroupId, float] = {}
         self._settler = Settler(self.home, self.replicas, self._replica, self._saved, random)
+        self.backups = ShardBackups(self.replicas, self._replica, self._saved)
         self._gathering = Gathering()
         self._room = RoomChanged(None)
         self._is_leaving = False
@@ -114,7 +117,9 @@ class ShardedEngine(ReplicationEngine):
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(super().deadline_ms, self._next_period_ms, self._gathering.due_ms, self._settler.due_ms)
+        return min(
+            super().deadline_ms, self._next_period_ms, self._gathering.due_ms, self._settler.due_ms, self.backups.due_ms
+        )
 
     def take_effects(self) -> Effects:
         """Pass on gathered commands and settle transactions when due; return all that the host is to do now."""
@@ -123,6 +128,8 @@ class ShardedEngine(ReplicationEngine):
         if self.now_ms >= self._settler.due_ms:
             self._settler.look(self.now_ms, self._effects)
         effects = super().take_effects()
+        if self.backups.running:
+            self.backups.advance(self.now_ms, effects.replies)
         if self._settler.pending:
             self._settler.take_replies(effects)
         return effects
@@ -288,6 +295,8 @@ class ShardedEngine(ReplicationEngine):
             self._gathering.add(event)
             if len(self._gathering.commands) >= _GATHERED_MAX:
                 self._take_gathered()
+        elif event.kind == wire.SHARD_BACKUP:
+            self.backups.on_request(event.body, (event.connection, event.number), self.now_ms, self._effects.replies)
         elif event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.ACCESS, wire.BACKUP):
             self._replica(CATALOG_GROUP)
             self._requests.on_cluster_request(event, self._effects)

@@ -18,10 +18,6 @@ from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import Command, keys_of
 from aegis_replication.state_machine.two_phase import Commit, Decide, Prepare, anchor_of, place_of
 
-NO_BACKUP: Final = (
-    "a sharded cluster has no backup yet: copy its keys with `aegis export`, and back with `aegis import`"
-)
-
 _COMMAND: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(
     tuple[bytes, int, int, Command | Prepare | Commit | Decide | None]
 )
@@ -49,7 +45,7 @@ class ShardRequests:
             if event.kind == wire.ROUTES:
                 self._answer_routes(event, effects)
             elif event.kind == wire.BACKUP:
-                raise InvalidArgument(NO_BACKUP)
+                raise InvalidArgument("BACKUP is for a cluster without shards: send SHARD_BACKUP")
             elif event.kind == wire.MANAGE:
                 self._manager.on_request(decode_management(event.body), caller, effects)
             else:

@@ -4,6 +4,7 @@ from typing import Any
 
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.engine.backups import Backups
+from aegis_replication.engine.shards.backups import FrozenGroup
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
 from aegis_replication.offline import recovering, restoring
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
@@ -29,11 +30,16 @@ def _with_old_members(backup: Any, identity: Any, now_ms: int) -> SnapshotMeta:
     return meta
 
 
+def _only_first_round(begin_round: Any, group: FrozenGroup) -> None:
+    if group.part is None:
+        begin_round(group)
+
+
 OFFLINE = (
     Mutant(
         "survivors_tail_overwritten",
         "the entry that makes a survivor the only voter takes the place of what it knows beyond its snapshot",
-        (instead(recovering, "_last", _last_of_snapshot),),
+        (instead(recovering, "last_entry", _last_of_snapshot),),
     ),
     Mutant(
         "intervention_not_noted",
@@ -49,5 +55,17 @@ OFFLINE = (
         "old_members_restored",
         "a cluster that begins from a backup keeps the members of the one that the backup is from",
         (instead(restoring, "_first_meta", _with_old_members),),
+    ),
+    Mutant(
+        "expired_pause_overlooked",
+        "a shard's frozen state counts for a backup although its leader went on before the others had paused",
+        (instead(FrozenGroup, "check_unchanged", lambda group: None),),
+        shards=3,
+    ),
+    Mutant(
+        "pause_not_confirmed",
+        "a shard's frozen state counts for a backup although another leader may have written during the pause",
+        (around(FrozenGroup, "begin_round", _only_first_round),),
+        shards=3,
     ),
 )

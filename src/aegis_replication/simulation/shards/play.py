@@ -14,7 +14,7 @@ from aegis_replication.simulation.clocks import ClockPlan, elsewhere
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.faults import Nemesis
 from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
-from aegis_replication.simulation.shards import faults
+from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.standing import describe_hosts
@@ -27,6 +27,7 @@ SHARDED_COUNTED: Final = (
     *transfers.COUNTED,
     "states_compared",
     *faults.COUNTED,
+    *backups.COUNTED,
 )
 """Every kind of fault that the report of a sharded run counts; each must happen in two hundred seeds."""
 
@@ -95,6 +96,8 @@ class ShardedPlay:
             client.begin()
         self.nemesis.begin()
         self.faults.begin()
+        if cluster.clock.random("backups").random() < 0.2:
+            backups.ShardClerk(cluster).begin(self.plan.duration_ms)
         cluster.run(self.plan.duration_ms)
         self.nemesis.dismiss()
         self.faults.dismiss()

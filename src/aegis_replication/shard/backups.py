@@ -1,0 +1,108 @@
+"""The requests by which a client takes a backup of all shards as of one moment, and their answers.
+
+The client finds the leaders (Find), has them all pause and freeze their states (Pause), and then lets them go on
+(Resume). If no leader wrote in between, all frozen states were current when the last Pause was answered.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidBoundary, Unavailable
+from aegis_replication.ids import CATALOG_GROUP, GroupId, Term
+from aegis_replication.log import SnapshotMeta
+from aegis_replication.shard.map import Shard, ShardMap
+
+PAUSE_MS: Final = 500
+PAUSE_MS_MAX: Final = 4_000
+"""For how long leaders wait for a Resume before they go on by themselves: at the first attempt, and at most."""
+
+KEPT_MS: Final = 60_000
+"""For how long a node keeps the frozen states of a backup after the last request about it."""
+
+
+class _Request(msgspec.Struct, frozen=True, array_like=True):
+    """A request of kind SHARD_BACKUP, to one node."""
+
+    backup: int  # a random number that names one attempt
+
+
+class Find(_Request, frozen=True, tag=1):
+    """Ask which groups the node leads. It keeps what it has frozen for this backup for longer. Result: Leading."""
+
+
+class Pause(_Request, frozen=True, tag=2):
+    """Propose no commands in `groups`, and freeze each state once its log is applied. Result: a Part for each."""
+
+    groups: tuple[GroupId, ...]
+    pause_ms: Annotated[int, msgspec.Meta(ge=1, le=PAUSE_MS_MAX)] = PAUSE_MS
+
+
+class Resume(_Request, frozen=True, tag=3):
+    """End the pause, and confirm that the frozen states were current until now. Result: None."""
+
+
+class Read(_Request, frozen=True, tag=4):
+    """Ask for the next chunk of a frozen state, of which the client has `offset` bytes. Result: Chunk."""
+
+    group: GroupId
+    offset: int
+
+
+class Release(_Request, frozen=True, tag=5):
+    """End the pause, and forget the frozen states. Result: None."""
+
+
+BackupRequest: TypeAlias = Find | Pause | Resume | Read | Release
+
+
+class Leading(msgspec.Struct, frozen=True, array_like=True):
+    """The groups that one node leads."""
+
+    terms: dict[GroupId, Term]
+    shards: tuple[GroupId, ...]  # all that its catalog names
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """The frozen state of one group."""
+
+    group: GroupId
+    meta: SnapshotMeta
+    size_bytes: int  # an estimate
+    shard: Shard | None  # the range that the state holds; None for the catalog
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """Bytes of one piece of a frozen state; none behind the last piece."""
+
+    data: bytes
+    checksum: int | None  # CRC-32 of the whole piece if it ends here
+
+
+def decode_backup_request(body: bytes) -> BackupRequest:
+    """Return the request in the body of a SHARD_BACKUP. Raises InvalidArgument."""
+    try:
+        request: BackupRequest = msgspec.msgpack.decode(body, type=BackupRequest)
+    except UNDECODABLE as error:
+        raise InvalidArgument(f"malformed request for a backup: {error}") from None
+    return request
+
+
+def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, ...]]:
+    """Return the groups to pause at each address. Raises Unavailable, which names the groups without a leader."""
+    claims = sorted((term, address, group) for address, each in answers.items() for group, term in each.terms.items())
+    leaders = {group: address for _, address, group in claims}  # the highest term counts
+    missing = sorted({shard for each in answers.values() for shard in each.shards} - leaders.keys())
+    names = [f"shard {shard}" for shard in missing] + ([] if CATALOG_GROUP in leaders else ["the catalog"])
+    if names:
+        raise Unavailable(f"no leader of {', '.join(names)} answers")
+    return {at: tuple(group for group in sorted(leaders) if leaders[group] == at) for at in sorted({*leaders.values()})}
+
+
+def check_coverage(parts: Iterable[Part]) -> None:
+    """Raise Unavailable unless the parts hold each key exactly once."""
+    try:
+        ShardMap("range", [part.shard for part in parts if part.shard is not None])
+    except InvalidBoundary:
+        raise Unavailable("the shards are being founded or split") from None

@@ -1,0 +1,157 @@
+"""`aegis cluster recover` makes the survivors of a sharded cluster its only nodes, each shard from its best copy."""
+
+import asyncio
+import shutil
+from itertools import count
+
+import pytest
+from stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started  # noqa: F401
+from test_cluster_shards import _nodes_in_virtual_time  # noqa: F401
+from virtual_time import run
+
+from aegis_replication import LocalCluster, Sharding
+from aegis_replication.cli import endings
+from aegis_replication.client.settlements import Settlements
+from aegis_replication.engine.replica import Replica
+from aegis_replication.errors import DiskFailed
+from aegis_replication.offline import recovering_shards
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+async def store(directory, nodes, shards, factor=3):
+    """Fill a cluster and stop it; return its map. Shard 2 is on n1 and the next nodes, shard 3 on n2, and so on."""
+    sharding = Sharding(shard_count=shards, replication_factor=factor)
+    async with LocalCluster(nodes, shards=sharding, directory=directory, seed=1) as cluster:
+        await fill(db := cluster.client())
+        await at_rest(db)
+        await asyncio.sleep(0.2)
+        return await db.shard_map()
+
+
+async def read_and_write(directory, *names):
+    async with started(directory, *names) as db:
+        found = await contents(db)
+        await fill(db)
+        assert [row.node for row in (await at_rest(db)).nodes] == [*names]
+        return found
+
+
+def recover(aegis, *words):
+    return aegis("cluster", "recover", *words, "--unsafe", "--yes", "-o", "json")
+
+
+def files_in(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path):
+    run(store(tmp_path, nodes=5, shards=5))
+
+    ran = recover(aegis, "n1", "n2", "n3")
+
+    assert [row["group"] for row in ran.json["groups"] if row["state"] != "complete"] == [4, 5]
+    assert "also if it was acknowledged: 4, 5." in ran.err
+    assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
+
+
+def test_each_shard_goes_on_from_its_own_best_survivor(aegis, tmp_path):
+    def unless_deaf(replica, *arguments, on_message=Replica.on_message):
+        if (replica.node, replica.group) not in (("n1", 3), ("n3", 2)):
+            on_message(replica, *arguments)
+
+    async def write_past_the_deaf():
+        sharding = Sharding(shard_count=2, replication_factor=4)
+        async with LocalCluster(4, shards=sharding, directory=tmp_path, seed=1) as cluster:
+            await at_rest(db := cluster.client())
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(Replica, "on_message", unless_deaf)
+                await fill(db)
+                await cluster.close()
+
+    run(write_past_the_deaf())
+
+    ran = recover(aegis, "n1", "n3")
+
+    assert [row["best"] for row in ran.json["groups"][1:]] == ["n1", "n3"]
+    assert run(read_and_write(tmp_path, "n1", "n3")) == KEYS
+
+
+def test_recovery_names_what_no_survivor_holds(aegis, tmp_path):
+    shards = run(store(tmp_path, nodes=3, shards=3, factor=1))
+    before = files_in(tmp_path)
+
+    shown, refused = aegis("cluster", "recover", "n1", "n2"), recover(aegis, "n1", "n2")
+
+    assert "aegis cluster recover n1 n2 --unsafe --abandon 4" in shown.err
+    assert refused.code == endings.CONFLICT
+    assert "no survivor holds shard 4 (was on n3)" in refused.err
+    assert files_in(tmp_path) == before
+    assert recover(aegis, "n1", "n2", "--abandon", "4").code == endings.OK
+    assert run(read_and_write(tmp_path, "n1", "n2")).keys() == {k for k in KEYS if shards.shard_for_key(k).id != 4}
+
+
+def test_a_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path):
+    run(store(tmp_path, nodes=3, shards=1))
+    assert recover(aegis, "n3").code == endings.OK
+    before = files_in(tmp_path)
+
+    assert "every group has a majority among n1, n2" in recover(aegis, "n1", "n2").err
+    assert "both of node n1" in recover(aegis, "n1", "n1").err
+    assert "from before a recovery" in recover(aegis, "n1", "n3").err
+    assert "a survivor holds that shard" in recover(aegis, "n1", "--abandon", "2").err
+    assert "numbers of shards" in recover(aegis, "n1", "--abandon", "two").err
+    assert "say --yes" in aegis("cluster", "recover", "n1", "--unsafe").err
+    assert files_in(tmp_path) == before
+
+
+def test_a_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_ones(aegis, tmp_path, monkeypatch):
+    async def leave_locks():
+        async with LocalCluster(3, shards=2, directory=tmp_path, seed=1) as cluster:
+            batch = cluster.client().batch()
+            for key, value in KEYS.items():
+                batch.put(key, value)
+            await batch.commit()
+            await asyncio.sleep(0.2)
+
+    async def go_on():
+        async with started(tmp_path, "n1", "n2") as db:
+            await asyncio.sleep(1.0)
+            assert "n1" in db.node.status()["refused_by"]
+        shutil.rmtree("n2")
+        async with LocalCluster(1, directory=tmp_path, timeout=30.0) as cluster:
+            await cluster.add_node()
+            assert {row.copies for row in (await at_rest(cluster.client())).shards} == {("n1", "n2")}
+            return await contents(cluster.client())
+
+    monkeypatch.setattr(Settlements, "add", lambda settlements, steps: None)
+    run(leave_locks())
+
+    assert recover(aegis, "n1").json["removed"] == ["n2", "n3"]
+
+    assert run(go_on()) == KEYS
+
+
+@pytest.mark.long
+def test_an_interrupted_recovery_can_be_repeated(aegis, tmp_path, monkeypatch):
+    def then_fail(work):
+        def step(*arguments):
+            work(*arguments)
+            if next(steps) == last:
+                raise DiskFailed("the power is gone")
+
+        return step
+
+    run(store(tmp_path / "stored", nodes=4, shards=2))
+    for name in ("write_identity", "save_snapshot"):
+        monkeypatch.setattr(recovering_shards, name, then_fail(getattr(recovering_shards, name)))
+
+    for last in range(7):  # two identities, three replicas, two catalogs
+        steps, copy = count(), shutil.copytree(tmp_path / "stored", tmp_path / str(last))
+        assert "the power is gone" in recover(aegis, f"{last}/n1", f"{last}/n2").err
+        recover(aegis, f"{last}/n1", f"{last}/n2")
+
+        assert run(read_and_write(copy, "n1", "n2")) == KEYS
