@@ -245,3 +245,29 @@ async def test_large_rules_reach_a_new_node_a_restored_one_and_a_recovered_one(t
         async with aegis.open(tmp_path / directory, cluster="local", node_id="n2", token=token) as db:
             assert await db.users() == users
     assert token.encode() not in (tmp_path / "backup").read_bytes()
+
+
+@story
+async def test_a_new_node_that_has_data_but_no_rules_yet_shows_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with LocalCluster(1, seed=1, trailing_entries=0) as cluster:
+        root = cluster.client()
+        await root.put("k", "secret")
+        await root.backup(tmp_path / "backup")
+        await root.add_user("root", "admin")
+        node = await cluster.start(cluster._make_member(None))
+        take, sent = node.on_peer_packet, list[bytes]()
+        monkeypatch.setattr(node, "on_peer_packet", lambda *packet: node.replica().snapshots.newest or take(*packet))
+        monkeypatch.setattr(node.client_ports[0], "reply", lambda _, packets, count=1: sent.append(packets))
+        await root.add_node(node.id, "n2.invalid:1", voter=False)
+        await asyncio.sleep(1)
+
+        file = wire.encode_backup_read(node.replica().snapshots.newest.id, 0)
+        read = wire.encode_read(wire.ANY_AGE_MS, encode_query(Get(b"k")))
+        await send(cluster, node.id, (wire.BACKUP, file), (wire.READ, read))
+        await asyncio.sleep(1)
+
+        assert not node.guard.users
+        assert sent
+        assert b"secret" not in b"".join(sent)

@@ -4,6 +4,7 @@ They get one chunk for each request, from a file that is kept until they are don
 """
 
 import asyncio
+from math import inf
 from typing import Final
 
 import msgspec
@@ -40,15 +41,15 @@ class BackupWork:
         self._held: dict[tuple[GroupId, EntryId], _Held] = {}  # in the order of their last use
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
 
-    def answer(self, group: GroupId, request: int, body: bytes) -> bytes:
+    def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
         """Return the reply packet to a request for a chunk of a snapshot.
 
         Its result is [size of the file, the bytes from the requested offset on, cluster, node]. The size is 0 if this
-        node doesn't have the snapshot.
+        node doesn't have the snapshot, or if that ends behind entry `index_max`.
         """
         try:
             snapshot, offset = wire.decode_backup_read(body)
-            file = self._keep(group, snapshot)
+            file = self._keep(group, snapshot) if snapshot.index <= index_max else None
             found = (0, b"") if file is None else (file.size, file.read(offset, CHUNK_BYTES))
         except ProtocolError as error:
             return wire.encode_reply(request, wire.INVALID, _encode(str(error)))

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 from aegis_replication import wire
 from aegis_replication.access import CLUSTER_ADMIN, decode_rules, digest_of
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.replies import Reply, reply_error
-from aegis_replication.ids import CATALOG_GROUP, ConnectionNumber
+from aegis_replication.ids import CATALOG_GROUP, ConnectionNumber, GroupId
 from aegis_replication.node.audit import AUDITED_KINDS, Audit
 from aegis_replication.node.client_ports import origin_of, reply_all
 from aegis_replication.node.failures import Failures
@@ -121,6 +122,16 @@ class Guard:
             else:
                 reply_all(self._client_ports, [reply_error(caller, objection.status, objection.detail)])
         return admitted
+
+    def guarded_index(self, group: GroupId) -> float:
+        """Return the last entry of `group` whose snapshot clients may read.
+
+        A node that joins or lags gets a snapshot's file before the rules that protect it.
+        """
+        raft = self._raft
+        if raft.node not in raft.configuration.members:
+            return 0
+        return raft.log.committed if group == raft.group else inf
 
     def forget(self, connection: ConnectionNumber) -> None:
         """Forget a connection that has ended."""

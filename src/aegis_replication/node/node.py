@@ -339,7 +339,8 @@ class Node:
             if kind == wire.STATUS:
                 reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(self.status())))])
             elif kind == wire.BACKUP and body:
-                reply_all(self.client_ports, [(connection, self._backup_work.answer(group, number, body))])
+                chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
+                reply_all(self.client_ports, [(connection, chunk)])
             else:
                 self._turn.from_clients.append(Requested(connection, number, kind, group, body))
         self._schedule_turn()
