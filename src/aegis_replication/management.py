@@ -48,6 +48,15 @@ class MoveReplica(_Request, frozen=True, tag="move"):
     is_dry_run: bool = False
 
 
+class SplitShard(_Request, frozen=True, tag="split"):
+    """Split `shard` unless it is past `generation`. The new shard begins at the key `at`; None: in the middle."""
+
+    shard: GroupId
+    generation: int
+    at: bytes | None = None
+    is_dry_run: bool = False
+
+
 class Rebalance(_Request, frozen=True, tag="rebalance"):
     """Move replicas and leaders until they are balanced, also where `auto_rebalance` is off."""
 
@@ -59,9 +68,10 @@ class SetPolicy(_Request, frozen=True, tag="policy"):
 
     auto_rebalance: bool | None = None
     replace_after_ms: int | None = None
+    split_bytes: int | None = None
 
 
-ManagementRequest: TypeAlias = Describe | SetNodeState | MoveReplica | Rebalance | SetPolicy
+ManagementRequest: TypeAlias = Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy
 
 # --- the answer; the names of its fields are API --------------------------------------------------------------------
 
@@ -75,6 +85,8 @@ class ShardRow(msgspec.Struct, frozen=True):
     leader: NodeId | None
     keys: int
     size_bytes: int  # of one replica's snapshot and log
+    start: bytes = b""  # its first token; with "range" that is a key
+    generation: int = 1  # rises with each split
 
 
 class NodeRow(msgspec.Struct, frozen=True):
@@ -117,11 +129,13 @@ class ShardOverview(msgspec.Struct, frozen=True):
     moves: int  # replicas that were copied to another node since the cluster began
     moved_bytes: int
     notes: tuple[str, ...]  # for people: what the manager waits for, and what it can't reach
+    splitting: tuple[GroupId, ...] = ()  # shards that are to split, or whose new part isn't settled yet
+    splits: int = 0  # since the cluster began
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing moves or is planned, and each shard has a leader: the wanted one, if that node answers."""
-        return not (self.moving or self.planned) and all(
+        """Whether nothing moves, splits or is planned, and each shard has a leader: the wanted one, if it answers."""
+        return not (self.moving or self.planned or self.splitting) and all(
             row.leader in row.voters and (row.leader == row.voters[0] or row.voters[0] not in row.copies)
             for row in self.shards
         )

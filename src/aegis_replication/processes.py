@@ -423,6 +423,7 @@ class LocalProcesses:
             "AEGIS_SHARDING__SHARD_COUNT": str(self.sharding.shard_count),
             "AEGIS_SHARDING__AUTO_REBALANCE": str(self.sharding.auto_rebalance).lower(),
             "AEGIS_SHARDING__REPLACE_AFTER": str(self.sharding.replace_after_ms),
+            "AEGIS_SHARDING__SPLIT_BYTES": str(self.sharding.split_bytes),
             "AEGIS_REPLICATION__REPLICATION_FACTOR": str(self.sharding.replication_factor),
         }
 

@@ -393,10 +393,11 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     CHANGE_REFUSED,  # [error's name, text]; a change of members or a hand-over that can't be made as asked, or not now
     DISK_FULL,  # text; the leader's disk has no room for more: had no effect
     LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
-    MOVED,  # [the shard, if this node knows it]; the shard isn't here, or has another generation: had no effect
+    MOVED,  # [the shard, if this node knows it]; the shard isn't here, or lags behind that generation: had no effect
     UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect
     DENIED,  # [text, how the user's sessions must begin or b""]; the user may not do this: had no effect
 ) = range(16)
+OUTDATED: Final = 18  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
 
 
 class Request(NamedTuple):

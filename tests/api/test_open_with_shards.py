@@ -34,7 +34,7 @@ async def start_and_stop(path: Path, **arguments: Any) -> None:
         ({"shards": 0}, "shard_count = 0: .* from 1 to 256"),
         ({"shards": 257}, "shard_count = 257: .* from 1 to 256"),
         ({"shards": True}, "shards = True: give a number"),
-        ({"shards": Sharding(strategy="range")}, "use 'hash'"),
+        ({"shards": Sharding(split_bytes=5)}, "1 KiB to 1 TiB"),
         ({"shards": Sharding(replace_after_ms=5)}, "replace_after_ms = 5: .* from 1000"),
         ({"shards": Sharding(replication_factor=2)}, "begins with 1: .* set replication_factor = 1"),
         ({"shards": 2, "state_machine": Tally}, "Leave one of them out"),

@@ -20,11 +20,11 @@ from aegis_replication.state_machine.two_phase import Commit, Prepare, Settling
 _COMMAND = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
 
 
-def story(test):
-    """Run `test(cluster, db)` on three nodes with the shards 2, 3 and 4."""
+def story(test, **settings):
+    """Run `test(cluster, db)` on three nodes with the shards 2, 3 and 4; by range, with shard 2 alone."""
 
     async def main():
-        cluster = ServedEngines()
+        cluster = ServedEngines(**settings)
         async with asyncio.TaskGroup() as group:
             clock = group.create_task(cluster.keep_time())
             await test(cluster, cluster.client())
@@ -38,10 +38,11 @@ def story(test):
 class ServedEngines(ShardedEngines):
     """Engines that clients can dial. The keys `a`, `b` and `c` are in the shards 2, 3 and 4."""
 
-    def __init__(self):
+    def __init__(self, **settings):
         self._callers = {}
-        super().__init__(shards=3)
-        self.a, self.b, self.c = map(self.key_in, (2, 3, 4))
+        super().__init__(shards=3, **settings)
+        if self.sharding.strategy == "hash":
+            self.a, self.b, self.c = map(self.key_in, (2, 3, 4))
         self.clients, self.commands = [], []
         self.delays = ()  # the types of commands that don't arrive until `deliver`
         self.delayed = []

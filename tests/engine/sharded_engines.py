@@ -11,7 +11,7 @@ from aegis_replication.admin import encode_admin
 from aegis_replication.consensus.changes import AddLearner
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.engine.effects import DropSnapshots, SaveSnapshot
+from aegis_replication.engine.effects import DropSnapshots, ReadChunk, StoreChunk
 from aegis_replication.engine.events import (
     PeerConnected,
     PeerDisconnected,
@@ -24,10 +24,11 @@ from aegis_replication.engine.events import (
 )
 from aegis_replication.engine.shards.engine import ShardedEngine
 from aegis_replication.engine.shards.specs import ShardOptions
-from aegis_replication.management import MoveReplica, encode_management
+from aegis_replication.management import MoveReplica, SplitShard, encode_management
 from aegis_replication.node.beginning import NodeOptions, group_spec
 from aegis_replication.shard import ShardMap, Site
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.simulation.snapshot_chunks import read_chunk, store_chunk
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.catalog import catalog_machine, catalog_of, shard_machine
 from aegis_replication.storage.base import Identity
@@ -147,14 +148,24 @@ class ShardedEngines:
         self.until(lambda: self.catalog.placements[SHARD].is_settled)
         self.pass_time(100)
 
+    def split(self, key):
+        status, detail = self.manage(SplitShard(self.shard_of(key), self.generation_of(key), key))
+        assert status == wire.OK, detail
+        self.until(lambda: not any(each.split or each.parent for each in self.catalog.placements.values()))
+        self.pass_time(100)
+
+    def generation_of(self, key):
+        return self.catalog.placements[self.shard_of(key)].shard.generation
+
     def shard_of(self, key):
-        return ShardMap("hash", self.catalog.shards).shard_for_key(key).id
+        return ShardMap(self.sharding.strategy, self.catalog.shards).shard_for_key(key).id
 
     def put(self, key, value):
-        assert self.ask_leader(wire.COMMAND, self.shard_of(key), put_body(key, value))[0] == wire.OK
+        body = put_body(key, value, self.generation_of(key))
+        assert self.ask_leader(wire.COMMAND, self.shard_of(key), body)[0] == wire.OK
 
     def get(self, key):
-        body = wire.GENERATION.pack(1) + commands.encode_query(commands.Get(key))
+        body = wire.GENERATION.pack(self.generation_of(key)) + commands.encode_query(commands.Get(key))
         return self.ask_leader(wire.QUERY, self.shard_of(key), body)[1][0]
 
     # --- time ---
@@ -218,8 +229,11 @@ class ShardedEngines:
                 self._answer(name, SnapshotsDropped(request.group))
             elif self.holds(name, request):
                 self.held.append(request)
+            elif isinstance(request, ReadChunk):
+                self._answer(name, read_chunk(disk.snapshots, request))
+            elif isinstance(request, StoreChunk):
+                self._answer(name, store_chunk(disk.snapshots, request))
             else:
-                assert isinstance(request, SaveSnapshot), "logs are kept long enough that no snapshot is sent"
                 writer = disk.snapshots.create(request.group, request.meta)
                 for piece in request.pieces:
                     writer.write(piece)

@@ -151,7 +151,6 @@ async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
     session, part = bytes(16), Batch(())
     for name, command in (
         (b"", Prepare(transaction_id(4, session, 1), part)),
-        (session, Prepare(transaction_id(99, session, 1), part)),
         (session, Prepare(transaction_id(2, session, 1), part)),
         (session, Prepare(transaction_id(4, session, 1), Batch((Put(cluster.a, b""),)))),
         (session, Prepare(b"short", part)),
@@ -162,6 +161,8 @@ async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
         body = wire.GENERATION.pack(1) + encode_command(name, 1, 1, command)
 
         assert cluster.ask_leader(wire.COMMAND, 3, body)[0] == wire.INVALID, command
+    unknown_anchor = encode_command(session, 1, 1, Prepare(transaction_id(99, session, 1), part))
+    assert cluster.ask_leader(wire.COMMAND, 3, wire.GENERATION.pack(1) + unknown_anchor)[0] == wire.REFUSED
 
 
 @story

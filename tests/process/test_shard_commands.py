@@ -114,3 +114,29 @@ def test_benchmarks_run_on_shards(tmp_path, capfd, words, figure):
     out, err = capfd.readouterr()
     assert ended == endings.OK, err
     assert json.loads(out)[figure] >= 0
+
+
+@pytest.mark.long
+def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
+    def aegis(*words: str, code: int = endings.OK) -> str:
+        ended = main([*words, "--endpoints", cluster.endpoints, "--timeout", str(HUNG_SECONDS)])
+        out, err = capfd.readouterr()
+        assert ended == code, err
+        return err if code else out
+
+    cluster = cluster_of(options=("--strategy", "range"))
+    cluster.start()
+    for key in "abz":
+        aegis("kv", "put", key, "1")
+
+    aegis("shard", "split", "2", "--at", "m")
+    aegis("shard", "split", "2")
+    assert "outside the range" in aegis("shard", "split", "2", "--at", "x", code=endings.USAGE)
+    assert "no middle" in aegis("shard", "split", "3", code=endings.CONFLICT)
+    aegis("shard", "policy", "--split-bytes", "1MiB")
+    cluster.kill_all()
+    cluster.start()
+
+    shown = json.loads(aegis("shard", "map", "-o", "json"))
+    assert ([row["start"] for row in shown["shards"]], shown["sharding"]["split_bytes"]) == (["", "m", "b"], 2**20)
+    assert [json.loads(line)["key"] for line in aegis("export").splitlines()] == [*"abz"]

@@ -29,6 +29,7 @@ def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report])
 
     assert report.is_good, "\n\n".join(map(str, report.failures))
     assert report.moves
+    assert report.splits
     assert report.faults["replica_freed"]
     assert report.operations_acknowledged > 100
 

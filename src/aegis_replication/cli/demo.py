@@ -39,6 +39,7 @@ app = App(
         "aegis demo --check --tls",
         "aegis demo --check --transport grpc",
         "aegis demo --shards 16",
+        "aegis demo --shards 1 --strategy range --check",
         "aegis demo --shards 16 --add 1 --check",
         "aegis demo --nodes 5 --shards 16 --lose n2 --check",
     ),
@@ -55,6 +56,7 @@ def demo(
     check: Annotated[bool, Parameter(negative=())] = False,
     nodes: Annotated[int, Parameter(name=["--nodes", "-n"])] = 3,
     shards: int | None = None,
+    strategy: Literal["hash", "range"] = "hash",
     add: int = 0,
     lose: str | None = None,
     transport: Literal["tcp", "grpc"] = "tcp",
@@ -77,6 +79,8 @@ def demo(
         How many nodes.
     shards
         Spread the keys over this many shards.
+    strategy
+        With range, the cluster begins with one shard, and each splits when it holds more than 2 MiB.
     add
         With --shards and --check: so many nodes join under load, and get their share.
     lose
@@ -94,6 +98,12 @@ def demo(
         raise ConfigError(f"--data {data}: the proof starts from nothing: give a new or empty directory")
     if check and nodes < 3:
         raise ConfigError(f"--nodes {nodes}: losing the leader needs others that take over: give 3 or more")
+    if strategy == "range":
+        if shards not in (None, 1):
+            raise ConfigError(
+                f"--shards {shards}: by range a cluster begins with one shard and splits: give --shards 1"
+            )
+        shards = 1
     changes = NodeChanges(add, lose)
     if changes != NodeChanges() and (shards is None or not check):
         raise ConfigError("--add and --lose belong to the proof of a sharded cluster: give --shards 16 --check too")
@@ -102,7 +112,7 @@ def demo(
     with (
         _directory(data) as directory,
         demo_cluster(
-            directory, nodes=nodes, shards=shards, loop=loop, http=http, tls=tls, transport=transport
+            directory, nodes=nodes, shards=shards, strategy=strategy, loop=loop, http=http, tls=tls, transport=transport
         ) as cluster,
     ):
         if check:

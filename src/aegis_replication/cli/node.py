@@ -78,6 +78,7 @@ def start(
     peers: str | None = None,
     join: str | None = None,
     shards: int | None = None,
+    strategy: Literal["hash", "range"] | None = None,
     host: str | None = None,
     zone: str | None = None,
     http: str | None = None,
@@ -123,6 +124,8 @@ def start(
         Instead of --peers, a new node's: client addresses of a cluster that is to add it, HOST:PORT,...
     shards
         With --peers: spread the keys of the new cluster over so many shards. Give all founders the same number.
+    strategy
+        With --peers: shard the new cluster by a hash of each key, or by ranges of keys, beginning with one shard.
     host
         The machine that this node runs on; else its host name. Replicas of a shard are spread over hosts.
     zone
@@ -180,6 +183,7 @@ def start(
             "node.advertise": advertise,
             "node.peer_advertise": peer_advertise,
             "sharding.shard_count": shards,
+            "sharding.strategy": strategy,
             "node.host": host,
             "node.zone": zone,
             "node.http": http,

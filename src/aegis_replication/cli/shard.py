@@ -1,4 +1,4 @@
-"""The commands of `aegis shard`: see where shards and keys are, move replicas, and set what moves by itself."""
+"""The commands of `aegis shard`: see where shards and keys are, move and split them, and set what happens by itself."""
 
 import os
 import re
@@ -18,20 +18,22 @@ from aegis_replication.cli.shard_output import print_map
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.client.client import Client
 from aegis_replication.cluster import Cluster
+from aegis_replication.cluster.shards import generation_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.ids import node_id
-from aegis_replication.management import Describe, MoveReplica, Rebalance, SetPolicy
+from aegis_replication.management import Describe, MoveReplica, Rebalance, SetPolicy, SplitShard
 from aegis_replication.shard.map import ShardMap
 
 app = App(
     name="shard",
-    help="Where shards and keys are; move and balance replicas.",
+    help="Where shards and keys are; move, split and balance them.",
     help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
 )
 
 Result = TypeVar("Result")
 
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
+_UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
@@ -90,6 +92,38 @@ def move(
         )
 
 
+@app.command(help_epilogue=examples("aegis shard split 7", "aegis shard split 7 --at user/500"))
+def split(
+    shard: int, /, *, at: str | None = None, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT
+) -> None:
+    """Split SHARD in two. Its reads and writes wait for a moment. Shards can't be joined again.
+
+    Parameters
+    ----------
+    shard
+        Its number, as `aegis shard map` shows it.
+    at
+        The key at which the new shard begins; it needn't exist. Else the middle of the shard's bytes.
+    """
+    if not 0 <= shard < 2**32:
+        raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
+    key = None if at is None else os.fsencode(at)
+    where = "in the middle" if key is None else f"at {shown(key)}"
+
+    async def split_shard(db: Client) -> None:
+        order = Order(
+            SplitShard(shard, generation_of(await db.manage(Describe()), shard), key),
+            partial(Cluster.split, shard=shard, at=key),
+            steps_left=lambda overview: int(shard in overview.splitting),
+            doing=f"splitting shard {shard}",
+            done=f"shard {shard} is split {where}: see aegis shard map",
+            forecast=f"shard {shard} would split {where}",
+        )
+        await carry_out(db, order, manner, format.output)
+
+    _with_shards(target, split_shard)
+
+
 @app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))
 def rebalance(*, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Move replicas and leaders until each node has its share, also where auto_rebalance is off.
@@ -115,6 +149,7 @@ def policy(
     *,
     auto_rebalance: Literal["on", "off", "true", "false"] | None = None,
     replace_after: str | None = None,
+    split_bytes: str | None = None,
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
@@ -126,10 +161,13 @@ def policy(
         Whether replicas and leaders are moved for balance. Repair goes on without it.
     replace_after
         For how long a node may be silent before its replicas are made anew on others, such as 90s, 30min or 2h.
+    split_bytes
+        The size of keys and values above which a shard splits by itself, such as 64MiB; 0: never.
     """
     request = SetPolicy(
         None if auto_rebalance is None else auto_rebalance in ("on", "true"),
         None if replace_after is None else _milliseconds(replace_after),
+        None if split_bytes is None else _size_bytes(split_bytes),
     )
     sharding = _with_shards(target, lambda db: db.manage(request)).sharding
     with nullcontext() if request == SetPolicy() else report("the policy is set"):
@@ -142,6 +180,14 @@ def _milliseconds(text: str) -> int:
     if match is None or match[2] not in _UNIT_MS:
         raise InvalidArgument(f"--replace-after {text}: give a time with its unit, such as 90s, 30min or 2h")
     return round(float(match[1]) * _UNIT_MS[match[2]])
+
+
+def _size_bytes(text: str) -> int:
+    """Return the size of --split-bytes."""
+    match = re.fullmatch(r"(\d{1,13}) *([a-z]*)", text.strip().lower())
+    if match is None or match[2] not in _UNIT_BYTES:
+        raise InvalidArgument(f"--split-bytes {text}: give a size such as 64MiB or 1GB, or 0 for no splits by size")
+    return int(match[1]) * _UNIT_BYTES[match[2]]
 
 
 async def _shard_map(db: Client) -> ShardMap:

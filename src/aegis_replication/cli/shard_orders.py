@@ -16,7 +16,7 @@ from aegis_replication.cli.shard_output import counted, print_steps, say_notes, 
 from aegis_replication.client.client import Client
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
-from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, ShardOverview
+from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, ShardOverview, SplitShard
 
 _GOES_ON = "it goes on by itself: see aegis shard map"
 
@@ -43,12 +43,13 @@ MANNER = Manner()
 class Order:
     """A request, the call that waits for its end, and what to say about it."""
 
-    request: SetNodeState | MoveReplica | Rebalance
+    request: SetNodeState | MoveReplica | SplitShard | Rebalance
     call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"
     done: str  # the sentence at the end
     undo: str = ""  # the command that calls it off
+    forecast: str = ""  # the sentence of a dry run; "": how much would move
 
 
 async def carry_out(db: Client, order: Order, manner: Manner, output: str) -> ShardOverview:
@@ -62,7 +63,7 @@ async def carry_out(db: Client, order: Order, manner: Manner, output: str) -> Sh
     overview = await db.manage(replace(order.request, is_dry_run=True))
     if manner.dry_run:
         print_steps(overview, output)
-        say(f"aegis: {_forecast(overview)}; nothing was changed (--dry-run)")
+        say(f"aegis: {order.forecast or _forecast(overview)}; nothing was changed (--dry-run)")
         say_notes(overview)
         return overview
     if order.undo:

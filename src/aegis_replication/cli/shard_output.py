@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.management import MoveRow, NodeRow, ShardOverview, ShardRow
 
@@ -47,7 +47,15 @@ def steps_of(overview: ShardOverview) -> list[Step]:
 
 def overview_record(overview: ShardOverview) -> dict[str, Any]:
     """Return the overview as `-o json` prints it."""
-    return {**msgspec.structs.asdict(overview), "is_at_rest": overview.is_at_rest, "steps": steps_of(overview)}
+    added = {"is_at_rest": overview.is_at_rest, "steps": steps_of(overview)}
+    return {**msgspec.structs.asdict(overview), "shards": [*map(_shard_record, overview.shards)], **added}
+
+
+def _shard_record(row: ShardRow) -> dict[str, Any]:
+    """Return a shard as JSON holds it: its first token as text, or else as base64."""
+    record = msgspec.structs.asdict(row)
+    start = text_or_base64("start", record.pop("start"))
+    return record | start
 
 
 # --- tables ---------------------------------------------------------------------------------------------------------
@@ -58,7 +66,7 @@ def print_map(overview: ShardOverview, output: str) -> None:
     if output == "json":
         print_json(overview_record(overview))
     elif output == "jsonl":
-        print_rows(map(msgspec.structs.asdict, overview.shards), output, columns=())
+        print_rows(map(_shard_record, overview.shards), output, columns=())
     else:
         _print_shards(overview)
         print_bytes(b"")
@@ -89,12 +97,13 @@ def _print_shards(overview: ShardOverview) -> None:
     """Print a row for each shard, with a column for each node if they fit."""
     moving = {row.shard: row for row in overview.moving}
     titles = {f"on {row.node}": row.node for row in overview.nodes}  # a node may be called "keys"
-    rows = []
-    for row in overview.shards:
+    rows, is_range = [], overview.sharding.strategy == "range"
+    for row in sorted(overview.shards, key=lambda row: row.start) if is_range else overview.shards:
         marks = {column: _mark(node, row, moving.get(row.id)) for column, node in titles.items()}
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
-        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": size_text(row.size_bytes)})
+        start = {"from key": shown(row.start) or None} if is_range else {}
+        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": size_text(row.size_bytes), **start})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())
 
@@ -149,7 +158,9 @@ def headline(overview: ShardOverview) -> str:
     keys, size_bytes = sum(row.keys for row in overview.shards), sum(row.size_bytes for row in overview.shards)
     short = f" ({len(overview.under_replicated)} with fewer)" if overview.under_replicated else ""
     moves = "nothing moves" if overview.is_at_rest else "not all have their wanted leader"
-    if overview.moving or overview.planned:
+    if overview.splitting:
+        moves = f"splitting {named_shards(overview.splitting)}"
+    elif overview.moving or overview.planned:
         moves = (
             f"{counted(len(overview.moving), 'move')} under way, {len(overview.planned)} planned, "
             f"about {time_text(overview.remaining_s)} left"

@@ -62,7 +62,7 @@ def simulate(
     first_seed
         Where the seeds of --seeds begin.
     shards
-        Play clusters with so many shards, whose nodes are added, drained, lost and replaced meanwhile.
+        Play clusters with so many shards, which split while nodes are added, drained, lost and replaced.
     transactions
         Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
     mutant
@@ -172,7 +172,7 @@ def _print_report(report: Report, output: str) -> None:
         "operations_acknowledged": report.operations_acknowledged,
         "operations_unknown": report.operations_unknown,
         "elections": report.elections,
-        **({"shards": report.shards, "moves": report.moves} if report.shards else {}),
+        **({"shards": report.shards, "moves": report.moves, "splits": report.splits} if report.shards else {}),
         **({} if report.transactions is None else {"transactions": report.transactions}),
         "faults": ", ".join(f"{kind} {count:,}" for kind, count in report.faults.items() if count),
         "violations": len(report.violations),

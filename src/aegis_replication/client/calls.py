@@ -27,7 +27,7 @@ from aegis_replication.errors import (
     Unauthenticated,
     Unavailable,
 )
-from aegis_replication.ids import NodeId
+from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.management import Describe
 from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command
 from aegis_replication.transport.addresses import is_unreachable
@@ -158,6 +158,14 @@ class ForeignSession(PermissionDenied):
         self.prefix = prefix
 
 
+class ShardSplit(Unavailable):
+    """The call `what` was made for an earlier generation of `shard`. None of its attempts has had an effect."""
+
+    def __init__(self, what: str, shard: GroupId) -> None:
+        super().__init__(f"{what}: shard {shard} has split")
+        self.what, self.shard = what, shard
+
+
 def describe(asked: Any) -> str:
     """Return a command or query in a few words, such as "put b'greeting'"."""
     if isinstance(asked, str):
@@ -181,6 +189,7 @@ _REPEATED = frozenset(
         wire.REFUSED,
         wire.DISK_FULL,
         wire.MOVED,
+        wire.OUTDATED,
     )
 )
 

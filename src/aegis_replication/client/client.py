@@ -563,7 +563,7 @@ class Client(UsersClient, BackupClient):
         return self._routes.map
 
     async def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
-        """Return the id of the shard that holds `key`; 1 if the cluster isn't sharded. Only a first call asks nodes."""
+        """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         name = text_key(key)
         await self._route("shard map", timeout)
         return DATA_GROUP if self._shards is None else self._shards.id_of(name)
@@ -663,7 +663,7 @@ class Client(UsersClient, BackupClient):
         if not self._is_routed:
             seconds = await self._routes.fetch(asked, seconds)
             if self._shards is None and self._routes.map is not None:
-                self._shards = Shards(self._routes.map, self._make_group)
+                self._shards = Shards(self._routes, self._make_group)
             self._is_routed = True
         return seconds
 
@@ -693,13 +693,9 @@ class Client(UsersClient, BackupClient):
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         if not self._is_routed:
             seconds = await self._route(query, seconds)
-        if self._shards is None:
-            group = self._home
-        elif isinstance(query, Get):
-            group = self._shards.group_of(query.key)
-        else:
-            return await self._shards.read_range(query, reading, seconds)
-        return decode_result(type(query), await group.ask(query, reading, seconds))
+        if self._shards is not None:
+            return await self._shards.read(query, reading, seconds)
+        return decode_result(type(query), await self._home.ask(query, reading, seconds))
 
 
 def _once_each(found: Iterable[NodeStatus]) -> tuple[NodeStatus, ...]:

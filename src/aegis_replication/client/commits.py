@@ -27,32 +27,40 @@ _VOTE: Final = msgspec.msgpack.Decoder(Vote)
 class Commits:
     """The two-phase commits of one client. Errors call a commit `name`; deadlines are times of the event loop."""
 
-    __slots__ = ("_groups", "_room", "settlements")
+    __slots__ = ("_room", "settlements")
 
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
-        self._groups = groups
+        """`groups` has all shards known so far. Settling names no keys, so any generation will do for it."""
         self._room = asyncio.Semaphore(COMMITS_MAX)
         self.settlements = Settlements(groups)
 
     async def commit(
-        self, parts: Mapping[GroupId, Part], consistency: str | None, deadline: float, name: str
+        self,
+        groups: Mapping[GroupId, Group],
+        parts: Mapping[GroupId, Part],
+        consistency: str | None,
+        deadline: float,
+        name: str,
     ) -> BatchResult:
-        """Carry out all parts or none. An attempt that met a lock, or was ended by a leader, is made again."""
+        """Carry out all parts or none. An attempt that met a lock, or was ended by a leader, is made again.
+
+        `groups` have the generations by which the parts were made. Raises ShardSplit, without effect, if one is over.
+        """
         coordinator = Coordinator(parts)
         await self._wait_for_room(deadline, name)
         try:
-            while (result := await self._attempt(coordinator, deadline, name)) is None:
+            while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
                 if asyncio.get_running_loop().time() >= deadline:
                     raise Unavailable(f"{name}: timed out behind other transactions, and wrote nothing: try again")
         finally:
             self._room.release()
-        if result and self._groups[coordinator.anchor].is_level_all(consistency):
+        if result and groups[coordinator.anchor].is_level_all(consistency):
             try:
                 await self.settlements.complete(coordinator.end(), deadline)
             except AegisError as error:
                 raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
             for shard in parts:
-                await self._groups[shard].wait_shown(name, deadline)
+                await groups[shard].wait_shown(name, deadline)
         return result
 
     async def _wait_for_room(self, deadline: float, name: str) -> None:
@@ -66,9 +74,11 @@ class Commits:
         except TimeoutError:
             raise Overloaded(f"{name}: timed out behind other commits of this client: send fewer at a time") from None
 
-    async def _attempt(self, coordinator: Coordinator, deadline: float, name: str) -> BatchResult | None:
+    async def _attempt(
+        self, groups: Mapping[GroupId, Group], coordinator: Coordinator, deadline: float, name: str
+    ) -> BatchResult | None:
         """Make one attempt, and return the batch's result; None if the attempt had no effect and may be repeated."""
-        with Reservation(self._groups[coordinator.anchor].commit_writer) as reservation:
+        with Reservation(groups[coordinator.anchor].commit_writer) as reservation:
             coordinator.begin(*await reservation.take(seconds_until(deadline), name))
             try:
                 while commands := coordinator.next_round():
@@ -76,7 +86,7 @@ class Commits:
                         answer = await reservation.write(commit, seconds_until(deadline), name).future
                         coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
                     else:
-                        await self._prepare(coordinator, commands, deadline, name)
+                        await self._prepare(groups, coordinator, commands, deadline, name)
             except ReservationLost:
                 return None
             except OutcomeUnknown as error:
@@ -86,13 +96,18 @@ class Commits:
         return coordinator.result()
 
     async def _prepare(
-        self, coordinator: Coordinator, commands: Mapping[GroupId, Prepare | Commit], deadline: float, name: str
+        self,
+        groups: Mapping[GroupId, Group],
+        coordinator: Coordinator,
+        commands: Mapping[GroupId, Prepare | Commit],
+        deadline: float,
+        name: str,
     ) -> None:
         """Send a round of Prepare commands at once, and give their votes to the coordinator."""
         answers: dict[GroupId, asyncio.Future[bytes]] = {}
         try:
             for shard, command in commands.items():
-                answers[shard] = self._groups[shard].prepare_writer.write(command, seconds_until(deadline), name).future
+                answers[shard] = groups[shard].prepare_writer.write(command, seconds_until(deadline), name).future
             for shard, answer in answers.items():
                 try:
                     coordinator.on_vote(shard, _VOTE.decode(await answer))

@@ -1,12 +1,13 @@
 """A client's writes and reads in one Raft group, at each consistency level."""
 
+from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
 
 from aegis_replication import wire
 from aegis_replication.admin import MemberList, Members, decode_members, encode_admin
-from aegis_replication.client.calls import describe
+from aegis_replication.client.calls import ShardSplit, describe
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.levels import ALL, READINGS, Reading, Voters
 from aegis_replication.client.locators import Locator
@@ -27,7 +28,7 @@ _STATS: Final = encode_query(Stats())  # the shortest query about keys and value
 
 
 class Group:
-    """The only group of a cluster, or one shard. It has its own leader and session, and shares the connections.
+    """The only group of a cluster, or one generation of a shard. It has its own leader and session.
 
     Errors call a command or query `name`; "": as it describes itself.
     """
@@ -39,6 +40,8 @@ class Group:
         self.router = self.writer.router
         self._read_replica = partial(replicas.read, locator)
         self._voters = Voters(self._members, self._read_replica)
+        # Of a shard: takes the place of `wait_shown` once the shard has split.
+        self.wait_shown_in_parts: Callable[[str, float], Awaitable[None]]
 
     @cached_property
     def prepare_writer(self) -> Writer:
@@ -56,7 +59,10 @@ class Group:
 
     async def wait_shown(self, name: str, deadline: float) -> None:
         """Return when every voter shows all acknowledged writes. Raises NotEverywhere at `deadline`."""
-        await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
+        try:
+            await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
+        except ShardSplit:
+            await self.wait_shown_in_parts(name, deadline)
 
     async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Send a command and return its result. For the level "all", wait until every voter shows it."""

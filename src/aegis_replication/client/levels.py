@@ -9,6 +9,7 @@ from aegis_replication import wire
 from aegis_replication.admin import MemberList
 from aegis_replication.arguments import real_number
 from aegis_replication.client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX, seconds_until
+from aegis_replication.client.calls import ShardSplit
 from aegis_replication.client.links import ignore_error
 from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere
 from aegis_replication.ids import NodeId
@@ -113,9 +114,11 @@ class Voters:
 
 
 def _has_failed(read: "asyncio.Future[bytes]") -> bool:
-    """Whether a read has ended with an AegisError. Any other error of it is raised."""
+    """Whether a read has ended with an AegisError. ShardSplit and any other error of it are raised."""
     try:
         read.result()
+    except ShardSplit:
+        raise
     except AegisError:
         return True
     return False

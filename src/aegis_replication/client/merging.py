@@ -23,10 +23,11 @@ class Merge:
     At most one and a half answers of each shard are held back.
     """
 
-    __slots__ = ("_cursors", "_end", "_held", "_refill_at")
+    __slots__ = ("_cursors", "_end", "_held", "_is_ordered", "_refill_at")
 
-    def __init__(self, shards: Iterable[GroupId], start: bytes, end: bytes | None) -> None:
-        self._end = end
+    def __init__(self, shards: Iterable[GroupId], start: bytes, end: bytes | None, *, is_ordered: bool = False) -> None:
+        """If the keys of each shard come before those of the next (`is_ordered`), one is read after the other."""
+        self._end, self._is_ordered = end, is_ordered
         self._cursors = dict.fromkeys(shards, start)  # where each shard goes on; one that has no more is removed
         self._held: dict[GroupId, list[KeyValue]] = {shard: [] for shard in self._cursors}  # fetched, not released
         self._refill_at = dict.fromkeys(self._cursors, 0)  # a shard is asked again when so few of its items are held
@@ -39,6 +40,7 @@ class Merge:
     def requests(self, wanted: int) -> dict[GroupId, Range]:
         """Return what to ask the shards that run low, for about `wanted` more items."""
         low = [shard for shard in self._cursors if len(self._held[shard]) <= self._refill_at[shard]]
+        low = low[:1] if self._is_ordered else low
         share = wanted / len(low)
         limit = min(wanted, ceil(share + _SPARE_DEVIATIONS * sqrt(share)))
         return {shard: Range(self._cursors[shard], self._end, limit) for shard in low}
@@ -52,7 +54,7 @@ class Merge:
                 del self._cursors[shard]
             else:
                 self._cursors[shard] = page.cursor
-        read_until = min(self._cursors.values(), default=None)
+        read_until = None if self._is_ordered else min(self._cursors.values(), default=None)
         released: list[KeyValue] = []
         for held in self._held.values():
             count = len(held) if read_until is None else bisect_left(held, read_until, key=_KEY)

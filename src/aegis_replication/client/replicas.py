@@ -6,7 +6,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication import wire
-from aegis_replication.client.calls import Refusal, final_error, reply_text
+from aegis_replication.client.calls import Refusal, ShardSplit, final_error, reply_text
 from aegis_replication.client.links import Dialer, Link, Links
 from aegis_replication.client.locators import Locator
 from aegis_replication.errors import (
@@ -85,7 +85,7 @@ class Replicas:
             else:
                 if status == wire.OK:
                     return answer
-                error_ = final_error(status, answer)
+                error_ = ShardSplit(what, locator.group) if status == wire.OUTDATED else final_error(status, answer)
                 if error_ is not None:
                     raise error_
                 trouble = address + (_REFUSALS.get(status) or f": {reply_text(answer)}")

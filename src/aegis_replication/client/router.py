@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication import wire
-from aegis_replication.client.calls import Call, no_room_error, refused, reply_text
+from aegis_replication.client.calls import Call, ShardSplit, no_room_error, refused, reply_text
 from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.leadership import Leadership
 from aegis_replication.client.links import Link
@@ -101,6 +101,8 @@ class Router:
             self._locator.on_missed()
             self._start_pause()
             self._leave(link)
+        elif status == wire.OUTDATED:
+            self._exchange.fail(call, ShardSplit(call.what, self._locator.group))
         elif status == wire.UNKNOWN:
             call.is_unsure = True
             self._waiting.append(call)

@@ -150,11 +150,11 @@ class RouteTable:
     def _adopt(self, routes: Routes, address: str) -> None:
         """Note the addresses in `routes`, and their map unless a newer one is known."""
         found = ShardMap(routes.strategy, routes.shards)
-        if self.map is not None and _ranges(found) != _ranges(self.map):
+        if self.map is not None and not _are_of_one_cluster(found, self.map):
             why = f"{address} has other shards than the cluster had at this client's first call: make a new client"
             self._exchange.refuse(partial(Refused, why))
             return
-        if routes.revision >= self._revision:
+        if (len(found), routes.revision) >= (len(self.map or ()), self._revision):
             self.map, self._revision = found, routes.revision
         reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
         self._addresses |= reachable
@@ -186,6 +186,12 @@ class RouteTable:
             await asyncio.gather(self._fetching, return_exceptions=True)
 
 
-def _ranges(shards: ShardMap) -> list[tuple[GroupId, bytes, int]]:
-    """Return the part of a map that no move changes: each shard's id, first token and generation."""
-    return [(shard.id, shard.start, shard.generation) for shard in shards]
+def _are_of_one_cluster(one: ShardMap, other: ShardMap) -> bool:
+    """Whether moves and splits can have made one of two maps out of the other."""
+    earlier, later = sorted((one, other), key=len)
+    return one.strategy == other.strategy and all(
+        (new := later.get(old.id)) is not None
+        and new.start == old.start
+        and (new.generation == old.generation if new.end == old.end else new.generation > old.generation)
+        for old in earlier
+    )

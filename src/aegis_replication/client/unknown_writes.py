@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.client.arguments import TIMEOUT_SECONDS, seconds_of
-from aegis_replication.client.calls import Call
+from aegis_replication.client.calls import Call, ShardSplit
 from aegis_replication.client.links import ignore_error
 from aegis_replication.client.router import Router
 from aegis_replication.errors import AegisError, NotAnInteger, OutcomeUnknown, Settled
@@ -58,7 +58,7 @@ class UnknownWrite:
             raise OutcomeUnknown(self._what, "the cluster has not answered yet", self.settle)
         try:
             body = self._closed.result()
-        except NotAnInteger:
+        except (NotAnInteger, ShardSplit):
             return Settled(False)
         except AegisError as error:
             raise OutcomeUnknown(self._what, error.why if isinstance(error, OutcomeUnknown) else str(error)) from None

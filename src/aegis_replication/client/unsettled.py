@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from aegis_replication.client.calls import ShardSplit
 from aegis_replication.client.groups import Group
 from aegis_replication.client.levels import QUORUM, READINGS
 from aegis_replication.errors import AegisError
@@ -36,7 +37,7 @@ class UnsettledTransactions(msgspec.Struct, frozen=True):
 async def find_unsettled(
     groups: Mapping[GroupId, Group], only: TransactionId | None, seconds: float
 ) -> UnsettledTransactions:
-    """Ask the leaders of all shards for their unsettled transactions, or `only` for one."""
+    """Ask the leaders of all shards for their unsettled transactions, or `only` for one. Raises ShardSplit."""
     found: dict[TransactionId, dict[GroupId, UnsettledPart]] = {}
     silent: dict[GroupId, str] = {}
 
@@ -44,6 +45,8 @@ async def find_unsettled(
         """Note what one shard holds, or why it doesn't tell."""
         try:
             body = await groups[shard].ask(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
+        except ShardSplit:
+            raise
         except AegisError as error:
             silent[shard] = str(error)
             return

@@ -10,9 +10,9 @@ from aegis_replication.management import MoveRow, ShardOverview, ShardRow
 
 
 class ShardChange(msgspec.Struct, frozen=True):
-    """A shard has begun or finished a move, has too few copies, or has enough again."""
+    """A shard has begun or finished a move, was split off, has too few copies, or has enough again."""
 
-    kind: Literal["moving", "moved", "under_replicated", "replicated"]
+    kind: Literal["moving", "moved", "split_off", "under_replicated", "replicated"]
     shard: GroupId
     copies: tuple[NodeId, ...]  # the nodes that hold it as voters now, and answer
     sources: tuple[NodeId, ...] = ()  # of a move: the nodes that lose their replica
@@ -26,6 +26,8 @@ def shard_changes(before: ShardOverview, after: ShardOverview) -> Iterator[Shard
     for row in after.shards:
         old_row, old_move, move = old_rows.get(row.id, row), old_moves.get(row.id), moves.get(row.id)
         was_short, is_short = row.id in before.under_replicated, row.id in after.under_replicated
+        if row.id not in old_rows:
+            yield ShardChange("split_off", row.id, row.copies)
         if is_short and not was_short:
             yield ShardChange("under_replicated", row.id, row.copies)
         old, new = _settled_voters(old_row, old_move), _settled_voters(row, move)

@@ -1,4 +1,4 @@
-"""The calls of `Cluster` that show and move shards, and wait for the moves."""
+"""The calls of `Cluster` that show, move and split shards, and wait for that."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from math import isfinite
 from typing import Final, TypeAlias
 
 from aegis_replication.arguments import real_number
-from aegis_replication.client.arguments import seconds_of, seconds_until, whole
+from aegis_replication.client.arguments import Text, seconds_of, seconds_until, whole
 from aegis_replication.client.client import Client
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
 from aegis_replication.ids import GroupId, NodeId, node_id
@@ -18,8 +18,11 @@ from aegis_replication.management import (
     SetNodeState,
     SetPolicy,
     ShardOverview,
+    SplitShard,
 )
+from aegis_replication.shard.map import split_token
 from aegis_replication.shard.planning import HOLDING, NodeState
+from aegis_replication.state_machine.commands import text_key
 
 WAIT_SECONDS: Final = 3600.0
 """The default timeout of a call that waits for moves."""
@@ -105,6 +108,40 @@ class ClusterShards:
 
         return await self._carry_out(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
 
+    async def split(
+        self,
+        shard: GroupId,
+        *,
+        at: Text | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Split `shard` in two. The new shard begins at the key `at`, or else in the middle of the shard's bytes.
+
+        Raises InvalidCommand if `at` is outside the shard, and ChangeRefused if the shard has no middle: it is empty,
+        or holds one key or one hash tag.
+        """
+        shard, key = whole("shard", shard), None if at is None else text_key(at)
+        request = SplitShard(shard, generation_of(await self.shards(timeout=timeout), shard), key, dry_run)
+
+        def has_split(overview: ShardOverview) -> bool:
+            """Whether the new shard is settled."""
+            if shard in overview.splitting:
+                return False
+            if generation_of(overview, shard) == request.generation:
+                raise ChangeRefused(
+                    f"shard {shard} has no middle, since it is empty or holds one key or hash tag: name a key to "
+                    "split at. Nothing was changed"
+                )
+            starts = [row.start for row in overview.shards]
+            if key is not None and split_token(overview.sharding.strategy, key) not in starts:
+                raise ChangeRefused(f"shard {shard} has split elsewhere meanwhile: look the key up, and ask again")
+            return True
+
+        return await self._carry_out(request, has_split if wait and not dry_run else None, on_progress, timeout)
+
     async def rebalance(
         self,
         *,
@@ -124,12 +161,18 @@ class ClusterShards:
         return await self._carry_out(Describe(), _is_at_rest, on_progress, timeout)
 
     async def set_policy(
-        self, *, auto_rebalance: bool | None = None, replace_after: float | None = None, timeout: float | None = None
+        self,
+        *,
+        auto_rebalance: bool | None = None,
+        replace_after: float | None = None,
+        split_bytes: int | None = None,
+        timeout: float | None = None,
     ) -> ShardOverview:
         """Change settings of the whole cluster; None leaves one as it is. `sharding` of the overview shows them.
 
         * `auto_rebalance`: whether replicas and leaders move for balance. Repair doesn't depend on it.
         * `replace_after`: seconds that a node may be silent before its replicas are made anew elsewhere.
+        * `split_bytes`: the size of keys and values above which a shard splits by itself; 0: never.
         """
         if auto_rebalance is not None and type(auto_rebalance) is not bool:
             raise InvalidArgument(f"auto_rebalance = {auto_rebalance!r}: give True or False")
@@ -139,7 +182,8 @@ class ClusterShards:
             if seconds is None or not isfinite(seconds) or seconds < 1:
                 raise InvalidArgument(f"replace_after = {replace_after!r}: give seconds, 1 or more, such as 300")
             replace_after_ms = round(seconds * 1000)
-        return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms), timeout=timeout)
+        size_bytes = None if split_bytes is None else whole("split_bytes", split_bytes)
+        return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms, size_bytes), timeout=timeout)
 
     # --- how it is done ---
 
@@ -182,6 +226,11 @@ class ClusterShards:
 def state_of(overview: ShardOverview, node: NodeId) -> NodeState | None:
     """Return the state of `node`; None if the catalog doesn't have that node."""
     return next((row.state for row in overview.nodes if row.node == node), None)
+
+
+def generation_of(overview: ShardOverview, shard: GroupId) -> int:
+    """Return the generation of `shard`; 0 if there is no such shard."""
+    return next((row.generation for row in overview.shards if row.id == shard), 0)
 
 
 def _is_at_rest(overview: ShardOverview) -> bool:

@@ -16,6 +16,7 @@ from aegis_replication.config.sharding import (
 )
 from aegis_replication.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication.ids import NodeId
+from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
@@ -149,6 +150,9 @@ class ShardingSection(_Section, frozen=True):
             le=REPLACE_AFTER_MS_MAX,
         ),
     ] = 300_000
+    split_bytes: Annotated[
+        int, _unit("bytes", "size of keys and values above which a shard splits; 0: never", ge=0, le=SPLIT_BYTES_MAX)
+    ] = 64 * 1024 * 1024
 
 
 class TransportSection(_Section, frozen=True):
@@ -193,6 +197,7 @@ _SHARDING_FIELDS: Final = {
     "sharding.shard_count": "shard_count",
     "sharding.auto_rebalance": "auto_rebalance",
     "sharding.replace_after": "replace_after_ms",
+    "sharding.split_bytes": "split_bytes",
     "replication.replication_factor": "replication_factor",
 }
 """By key: the field of `Sharding` that it sets."""

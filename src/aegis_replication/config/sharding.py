@@ -7,7 +7,8 @@ import msgspec
 
 from aegis_replication.arguments import whole_number
 from aegis_replication.errors import ConfigError
-from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.shard.catalog import SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
+from aegis_replication.shard.map import STRATEGIES
 from aegis_replication.shard.planning import Site
 
 FACTOR_MAX: Final = 99
@@ -15,7 +16,7 @@ LABEL_CHARACTERS_MAX: Final = 255
 REPLACE_AFTER_MS_MIN: Final = 1000
 REPLACE_AFTER_MS_MAX: Final = 365 * 24 * 3600 * 1000
 
-_POLICY: Final = ("auto_rebalance", "replace_after_ms")  # the settings that can be changed in a running cluster
+_POLICY: Final = ("auto_rebalance", "replace_after_ms", "split_bytes")  # these can be changed in a running cluster
 
 
 class ShardSettings(msgspec.Struct, frozen=True):
@@ -32,11 +33,11 @@ class ShardSettings(msgspec.Struct, frozen=True):
     def check_values(self) -> None:
         """Raise ConfigError for a setting with which no cluster can begin."""
         sharding = Sharding(**self.given)
-        if sharding.strategy != "hash":
-            raise ConfigError(
-                f"strategy = {sharding.strategy!r}: a cluster can only be sharded by 'hash' so far, since shards don't "
-                "split yet: use 'hash'; scans return keys in order with it, too"
-            )
+        if sharding.strategy not in STRATEGIES:
+            raise ConfigError(f"strategy = {sharding.strategy!r}: give 'hash' or 'range'")
+        split_bytes = sharding.split_bytes
+        if type(split_bytes) is not int or (split_bytes and not SPLIT_BYTES_MIN <= split_bytes <= SPLIT_BYTES_MAX):
+            raise ConfigError(f"split_bytes = {split_bytes!r}: give bytes, 1 KiB to 1 TiB, or 0 for no splits by size")
         if type(sharding.auto_rebalance) is not bool:
             raise ConfigError(f"auto_rebalance = {sharding.auto_rebalance!r}: give True or False")
         for name, least, most in (
@@ -72,6 +73,8 @@ class ShardSettings(msgspec.Struct, frozen=True):
                     else "it was fixed when the cluster began; correct this node's setting (see `aegis shard policy`)"
                 )
                 warnings.append(f"{name} = {value} has no effect, the cluster has {getattr(in_force, name)}: {advice}")
+        if in_force.strategy == "range" and self.given.get("shard_count", 1) not in (1, Sharding().shard_count):
+            warnings.append("shard_count has no effect: a cluster that is sharded by range begins with one shard")
         return warnings
 
 

@@ -151,6 +151,11 @@ class Raft(ReplicaView):
         if entry.term > state.term:
             self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
 
+    def stand_soon(self, delay_ms: float) -> None:
+        """Stand for election within `delay_ms` if no leader is known: the group is new, and clients wait for it."""
+        if isinstance(self._role, Follower) and self._state.leader is None:
+            self._role.deadline_ms = min(self._role.deadline_ms, self._state.now_ms + delay_ms)
+
     # --- input: proposals and reads ---
 
     def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:

@@ -5,8 +5,11 @@ import socket
 from importlib.util import find_spec
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.processes import LocalProcesses, local_sharding
+from aegis_replication.shard.map import Strategy
 from aegis_replication.transport.kinds import TransportKind, check_kind
 
 FIRST_PORT = 7480
@@ -14,8 +17,9 @@ _STEP = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probe
 _HTTP = 2
 _BLOCK = 100
 _PORTS_FILE = "ports.json"
-_SHARDS_FILE = "shards"  # holds their number; a demo without shards has no such file
+_SHARDS_FILE = "shards"  # holds their number, or "range"; a demo without shards has no such file
 _SHARDED_NODES_MAX = 9
+_RANGE_SPLIT_BYTES = 2 * 1024 * 1024  # so that the records of the proof fill several shards
 
 
 def demo_cluster(
@@ -23,6 +27,7 @@ def demo_cluster(
     *,
     nodes: int,
     shards: int | None = None,
+    strategy: Strategy = "hash",
     loop: str = "auto",
     http: bool = False,
     tls: bool = False,
@@ -36,13 +41,15 @@ def demo_cluster(
     """
     check_kind(transport, "--transport")
     sharding = local_sharding(shards, nodes)
+    if sharding and strategy == "range":
+        sharding = replace(sharding, strategy=strategy, split_bytes=_RANGE_SPLIT_BYTES)
     if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
     if not sharding and nodes not in (1, 3, 5, 7):
         raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even node more adds no safety")
     ports = _remembered_ports(directory, nodes) or _choose_ports(nodes)
     directory.mkdir(parents=True, exist_ok=True)
-    _remember_shards(directory, shards)
+    _remember_shards(directory, strategy if strategy == "range" else shards)
     (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
     return LocalProcesses(
         directory,
@@ -66,14 +73,14 @@ def is_empty(directory: Path) -> bool:
     return not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
 
 
-def _remember_shards(directory: Path, shards: int | None) -> None:
-    """Note the number of shards in a new demo's directory. Raises ConfigError if an old one has another."""
+def _remember_shards(directory: Path, shards: int | str | None) -> None:
+    """Note the number of shards, or "range", in a new demo's directory. Raises ConfigError if an old one differs."""
     path = directory / _SHARDS_FILE
     if shards and is_empty(directory):
         path.write_text(f"{shards}\n")
     held = path.read_text().strip() if path.exists() else ""
     if held != str(shards or ""):
-        cure = f"give --shards {held}" if held else "leave --shards out"
+        cure = "give --strategy range" if held == "range" else f"give --shards {held}" if held else "leave --shards out"
         raise ConfigError(f"--data {directory} holds a demo with {held or 'no'} shards: {cure}")
 
 

@@ -50,6 +50,7 @@ class ShardFigures(msgspec.Struct):
     leaders_per_node: tuple[int, ...] = ()
     spread: float = 0.0
     moves: int = 0
+    splits: int = 0
     under_replicated: int = 0
     longest_stall_ms: float = 0.0
     repaired_s: float | None = None  # None: no node was lost
@@ -137,7 +138,7 @@ class ShardTrial:
             sum(node == row.leader for row in overview.shards) for node in self._cluster.nodes
         )
         figures.spread = round((max(held) - min(held)) / mean(held), 3)
-        figures.under_replicated = len(overview.under_replicated)
+        figures.splits, figures.under_replicated = overview.splits, len(overview.under_replicated)
         return {row.id: row.voters for row in overview.shards}
 
     def _is_at_rest(self, overview: ShardOverview) -> bool:

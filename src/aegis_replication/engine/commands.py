@@ -54,6 +54,7 @@ class Commands:
         "_waits",
         "applied",
         "halted",
+        "held_until",
         "intake",
         "pauses",
         "proposals",
@@ -98,6 +99,8 @@ class Commands:
         self.applied = applied
         # Why nothing more is applied, such as a command of a later program; "" while commands are applied.
         self.halted = ""
+        # No command is proposed before this entry is applied, since it may split the shard.
+        self.held_until: LogIndex = 0
 
     # --- on the leader: into the log ---
 
@@ -107,8 +110,8 @@ class Commands:
         With quick networks and disks, one entry at a time costs the least work per command, and a command waits for
         less than a commit takes. Where commits take long, two entries may be on their way at once.
         """
-        if self.write_in_flight or self.pauses or not self._raft.may_propose:
-            return False  # commands gather for as long as a flush, a pause or a hand-over takes
+        if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
+            return False  # commands gather for as long as a flush, a pause, a hand-over or a split takes
         waiting = self._waiting
         return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)
 
@@ -123,11 +126,18 @@ class Commands:
             commands, callers = intake.next_batch()
             payload = self._machine.join(commands)
             size_bytes += len(payload)
-            # A stamp holds milliseconds above a counter of 16 bits (`Entry.stamp`).
-            time_ms = self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16))
-            entry = self._raft.propose(Kind.COMMANDS, payload, count=len(commands), stamp=time_ms << 16)
+            entry = self._raft.propose(Kind.COMMANDS, payload, count=len(commands), stamp=self._stamp(now_ms, wall_ms))
             self._waiting[entry.index] = _Waiting(entry.term, callers, now_ms)
             self.proposals.proposed += len(commands)
+
+    def propose_alone(self, command: bytes, now_ms: float, wall_ms: int) -> None:
+        """Append a command of this leader's own. No other is proposed until it is applied."""
+        payload, stamp = self._machine.join([command]), self._stamp(now_ms, wall_ms)
+        self.held_until = self._raft.propose(Kind.COMMANDS, payload, count=1, stamp=stamp).index
+
+    def _stamp(self, now_ms: float, wall_ms: int) -> int:
+        """Return the stamp of a new entry: milliseconds above a counter of 16 bits (`Entry.stamp`)."""
+        return self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16)) << 16
 
     def refuse_waiting(self, reply: Callable[[Caller], Reply], effects: Effects) -> None:
         """Answer the commands that are in no entry yet with `reply`, and forget them."""

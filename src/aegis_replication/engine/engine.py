@@ -117,7 +117,7 @@ class ReplicationEngine:
 
     def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
         """Return a new replica of `group` on this node."""
-        return Replica(
+        return self._replica_type(group)(
             self.node,
             group,
             spec,
@@ -127,6 +127,10 @@ class ReplicationEngine:
             pace=self._pace,
             founding=founding,
         )
+
+    def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
+        """Return the constructor of the replica of `group`."""
+        return Replica
 
     @property
     def deadline_ms(self) -> float:
@@ -361,7 +365,7 @@ class ReplicationEngine:
     def _on_snapshot_saved(self, event: SnapshotSaved) -> None:
         """Tell a replica that its snapshot is on disk."""
         if replica := self._replica(event.group):
-            replica.snapshot_flow.on_saved(event, self._effects)
+            replica.on_snapshot_saved(event, self._effects)
 
     def _on_snapshot_failed(self, event: SnapshotFailed) -> None:
         """Tell a replica that its snapshot could not be written."""

@@ -257,21 +257,14 @@ class Reads:
             self.ready = deque(each for each in self.ready if each[0] <= last_index)
         return [caller for queries in late for caller in self._forget(queries)]
 
-    def callers(self) -> list[Caller]:
-        """Return all callers that wait for a read."""
+    def drop_all(self) -> list[Caller]:
+        """Forget all reads, and return who asked them."""
         lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded]]
         lists += [*self._confirming.values(), *self._asked_leader.values()]
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
-        return [caller for queries in lists for caller, _ in queries]
-
-    def drop_all(self) -> list[Caller]:
-        """Forget all reads, and return who asked them."""
-        callers = self.callers()
         self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
-        self._confirming, self._asked_leader = {}, {}
-        self.ready, self.leased = deque(), deque()
-        self._count = self._bytes = 0
-        return callers
+        self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
+        return [caller for queries in lists for caller in self._forget(queries)]
 
     def give_up(self) -> list[Caller]:
         """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""

@@ -1,6 +1,7 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
 from random import Random
+from typing import Any
 
 from aegis_replication import wire
 from aegis_replication.consensus.configuration import Configuration
@@ -15,7 +16,7 @@ from aegis_replication.engine.backups import Backups
 from aegis_replication.engine.commands import Commands
 from aegis_replication.engine.comparison import StateComparison
 from aegis_replication.engine.effects import ConfigurationChanged, Effects, RoleChanged
-from aegis_replication.engine.events import Requested
+from aegis_replication.engine.events import Requested, SnapshotSaved
 from aegis_replication.engine.reads import Reads
 from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid
 from aegis_replication.engine.restoring import MachineStart, restore_machine
@@ -222,7 +223,7 @@ class Replica:
     def _take_command(self, body: bytes, caller: Caller, effects: Effects) -> None:
         """Keep a command for the next entry, or refuse it. Raises InvalidCommand if some member couldn't read it."""
         try:
-            self.machine.check(body)
+            checked = self.machine.check(body)
         except InvalidCommand as error:
             raise InvalidCommand(self.programs.explain_unknown(body, self.node) or str(error)) from None
         body = self.programs.complete(body)
@@ -230,10 +231,14 @@ class Replica:
             self.proposals.refused += 1
             effects.replies.append(self._no_room(caller))
             return
-        if self.waits is not None and self.waits.waiters and self.waits.hold_back(caller, body, effects.replies):
+        if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
         if reason := self.intake.add(body, caller, self.commands.applied):
             effects.replies.append(reply_error(caller, wire.OVERLOADED, reason))
+
+    def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
+        """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""
+        return self.waits is not None and bool(self.waits.waiters) and self.waits.hold_back(caller, body, replies)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message to Raft, or to the comparison of states."""
@@ -300,6 +305,10 @@ class Replica:
         self.raft.on_persisted(number)
         if number == self.commands.write_in_flight:
             self.commands.write_in_flight = 0
+
+    def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
+        """Use this node's own snapshot, which is on disk now."""
+        self.snapshot_flow.on_saved(event, effects)
 
     def on_snapshot_failed(self, effects: Effects) -> None:
         """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""
@@ -469,7 +478,7 @@ class Replica:
     def close(self, effects: Effects) -> None:
         """Answer all callers that still wait: the group leaves this node."""
         self._give_up(effects)
-        effects.replies.extend(self.not_leader(caller) for caller in self.reads.callers())
+        effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
 
     def not_leader(self, caller: Caller) -> Reply:
         """Reply that this replica doesn't lead, and which one does as far as it knows."""

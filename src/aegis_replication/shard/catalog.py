@@ -12,17 +12,25 @@ CATALOG_VOTERS = 5
 """How many nodes vote in the catalog's group. Further ones join it as learners."""
 
 SHARDS_MAX = 256
-"""The most shards that a cluster may begin with. Each costs heartbeats on the nodes that hold it."""
+"""The most shards that a cluster may have. Each costs heartbeats on the nodes that hold it."""
+
+SPLIT_BYTES_MIN = 1024
+SPLIT_BYTES_MAX = 2**40
+"""The bounds of `Sharding.split_bytes`, unless it is 0."""
+
+FIRST_ENTRY = EntryId(1, 1)
+"""The entry that the first snapshot of a shard stands for that was split off."""
 
 
 class Sharding(msgspec.Struct, frozen=True, gc=False):
     """The settings of a sharded cluster. Its founders give them, and the catalog keeps them."""
 
     strategy: Strategy = "hash"
-    shard_count: int = 16
+    shard_count: int = 16  # of a new cluster; with "range" it begins with one
     replication_factor: int = 3
     auto_rebalance: bool = True  # whether replicas and leaders are moved for balance; repair doesn't depend on it
     replace_after_ms: int = 300_000  # for how long a node may be silent before its replicas are made anew elsewhere
+    split_bytes: int = 64 * 1024 * 1024  # of keys and values, above which a shard splits by itself; 0: never
 
     def describe(self) -> str:
         """Return the settings in which founders must agree. Peers compare this text: never change its form."""
@@ -47,6 +55,13 @@ class CatalogNode(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return "lost" if self.is_lost or self.is_removed else self.wanted
 
 
+class SplitOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The wish that a shard's leader split the shard."""
+
+    number: int  # differs from that of each earlier order to this shard
+    at: bytes | None = None  # the first token of the new shard; None: the middle
+
+
 class Placement(msgspec.Struct, frozen=True, array_like=True):
     """Where one shard should be, and how far it has got there.
 
@@ -61,6 +76,8 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     committed: EntryId = NOTHING  # a committed entry at which `settled_voters` were the shard's only members
     wiped: tuple[NodeId, ...] = ()  # may still be members, by a directory that is gone; get no replica until settled
     why: str = ""  # the reason of the move under way
+    split: SplitOrder | None = None
+    parent: GroupId = 0  # of a new shard: the shard that it was split off from, which still keeps its keys; 0: none
 
     @property
     def is_settled(self) -> bool:
@@ -78,7 +95,22 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     def settled_at(self, committed: EntryId) -> "Placement":
         """Return the placement when the wanted voters are the only members at entry `committed`."""
         voters = tuple(sorted(self.shard.voters))
-        return Placement(self.shard, voters, self.version, self.version, voters, committed)
+        return Placement(self.shard, voters, self.version, self.version, voters, committed, split=self.split)
+
+    def split_at(self, at: bytes, new: GroupId) -> tuple["Placement", "Placement"]:
+        """Return the placements after a split at the token `at`: of this shard, and of the shard `new` behind it.
+
+        The settled voters found the new shard. They were the members at the split, whatever move was wanted since.
+        """
+        left, founders = replace(self.shard, end=at, generation=self.shard.generation + 1), self.settled_voters
+        voters = tuple(sorted(founders, key=lambda node: node not in left.voters[:1]))
+        right = Shard(new, at, self.shard.end, left.generation, voters)
+        why = f"is split off from shard {left.id}"
+        born = Placement(right, founders, settled_voters=founders, committed=FIRST_ENTRY, why=why, parent=left.id)
+        for node in founders:
+            if node in self.wiped:
+                born = born.without_directory_of(node)
+        return replace(self, shard=left, split=None), born
 
     def without_directory_of(self, node: NodeId) -> "Placement":
         """Return the placement when the holder `node` has a new data directory, which has forgotten its votes.
@@ -101,6 +133,7 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     is_rebalancing: bool = False  # an operator asked for balance, and it isn't reached yet
     moves: int = 0  # replicas that were copied to another node since the cluster began
     moved_bytes: int = 0  # their snapshots and logs
+    splits: int = 0  # since the cluster began
 
     @property
     def shards(self) -> list[Shard]:

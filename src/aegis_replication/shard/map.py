@@ -21,6 +21,10 @@ Strategy: TypeAlias = Literal["hash", "range"]
 
 STRATEGIES: Final[tuple[str, ...]] = get_args(Strategy)
 
+SPLIT_KEY_BYTES_MAX: Final = 1_024
+"""How long the key may be at which a shard begins. Every copy of the map holds it."""
+
+_DIGEST_BYTES: Final = 8
 _digest: Final = HASH_FUNCTIONS["xxh3_64"].digest  # tokens are in stored data: it never changes
 _TAG_OPENS: Final = ord("{")
 
@@ -84,14 +88,17 @@ class ShardMap:
         With "hash", keys with the same text between { and } stand together: `{user7}/name` and `{user7}/mail` are in
         one shard, so that one transaction may change both.
         """
-        raw = key if type(key) is bytes else key_bytes(key)
-        if self.strategy == "range":
-            return raw
-        return _digest(hash_tag(raw) if _TAG_OPENS in raw else raw).to_bytes(8, "big") + raw
+        return token_of(self.strategy, key if type(key) is bytes else key_bytes(key))
 
     def shard_for_key(self, key: str | bytes) -> Shard:
         """Return the shard that holds the key."""
-        return self.shards[bisect_right(self._starts, self.token(key)) - 1]
+        token = token_of(self.strategy, key if type(key) is bytes else key_bytes(key))
+        return self.shards[bisect_right(self._starts, token) - 1]
+
+    def shards_within(self, earlier: Shard) -> tuple[Shard, ...]:
+        """Return the shards into which a shard of an earlier map has split; only itself if it hasn't."""
+        after = len(self.shards) if earlier.end is None else bisect_left(self._starts, earlier.end)
+        return self.shards[bisect_left(self._starts, earlier.start) : after]
 
     def shards_for_range(self, start: str | bytes = b"", end: str | bytes | None = None) -> tuple[Shard, ...]:
         """Return the shards that may hold keys from `start` up to, not including, `end`, in the order of their tokens.
@@ -144,6 +151,18 @@ class ShardMap:
 
     def __repr__(self) -> str:
         return f"ShardMap({self.strategy!r}, {len(self.shards)} shards)"
+
+
+def token_of(strategy: Strategy, key: bytes) -> bytes:
+    """Return the token of a key, as `ShardMap.token` does."""
+    if strategy == "range":
+        return key
+    return _digest(hash_tag(key) if _TAG_OPENS in key else key).to_bytes(_DIGEST_BYTES, "big") + key
+
+
+def split_token(strategy: Strategy, key: bytes) -> bytes:
+    """Return the first token of a shard that is split off at `key`. It never divides the keys of one hash tag."""
+    return token_of(strategy, key)[: SPLIT_KEY_BYTES_MAX if strategy == "range" else _DIGEST_BYTES]
 
 
 def _near_first(shard: Shard, near: NodeId | None) -> Route:

@@ -15,6 +15,10 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     led_term: Term = 0  # 0: it doesn't lead
     settled_version: int = 0  # from a leader: the version of the placement that its log has committed; 0: none
     committed: EntryId = NOTHING  # with `settled_version`: the last committed entry
+    generation: int = 1  # of the state that it has applied
+    split_at: bytes | None = None  # the token of the split that began this generation, while it keeps those keys
+    is_oversized: bool = False  # from a leader: the shard should split for its size
+    failed_order: int = 0  # from a leader: the number of an order to split for which it has found no middle
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

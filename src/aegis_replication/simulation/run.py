@@ -112,6 +112,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     machine: str | None = None
     shards: int = 0  # of each cluster; 0: the clusters weren't sharded
     moves: int = 0  # replicas of shards that were copied to another node
+    splits: int = 0  # of shards
     transactions: int | None = None  # over several shards that were committed; None: the runs had no such workload
 
     @property
@@ -373,6 +374,7 @@ def _report(
         machine=machine,
         shards=sharded.sharding.shard_count if sharded else 0,
         moves=sharded.catalog.moves if sharded else 0,
+        splits=sharded.catalog.splits if sharded else 0,
     )
 
 
@@ -509,5 +511,6 @@ def combine(reports: dict[int, Report]) -> Report:
         machine=ordered[0].machine,
         shards=ordered[0].shards,
         moves=sum(each.moves for each in ordered),
+        splits=sum(each.splits for each in ordered),
         transactions=None if ordered[0].transactions is None else sum(each.transactions or 0 for each in ordered),
     )

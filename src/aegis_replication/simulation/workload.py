@@ -38,6 +38,7 @@ class Ask(msgspec.Struct, frozen=True):
     is_query: bool = False
     is_anywhere: bool = False  # a query that any replica may answer
     staleness_ms: int = 0  # and how old its answer may be; 0: linearizable
+    generation: int = 1  # of a shard, in the map by which the request was made
 
 
 def _is_unique(asked: Ask) -> bool:
@@ -354,8 +355,12 @@ class Client:
         for key, action in waiting.asked.actions:
             self._record(waiting, key, action, FOREVER, UNKNOWN)
 
+    def _register(self, group: GroupId, key: bytes) -> str:
+        """Return the name of a key in the history."""
+        return f"{group}/{key.decode()}"
+
     def _record(self, waiting: Pending, key: bytes, action: tuple[Any, ...], returned: int, result: Any) -> None:
-        text = f"{waiting.asked.group}/{key.decode()}"
+        text = self._register(waiting.asked.group, key)
         self.journal.operations.append(Operation(self.name, text, action, waiting.called, returned, result))
         self.journal.asked.append(waiting)
 
@@ -439,7 +444,7 @@ class KeyValueWorkload:
             return Ask(group, ask.Delete(key), ((key, ("delete",)),))
         if chance < 0.92:
             return Ask(group, ask.Take(key), ((key, ("take",)),))
-        if chance < 0.94:
+        if chance < 0.94 or len(self.keys) == 1:
             return Ask(group, ask.DeleteRange(key, key + b"\0"), ((key, ("clear",)),))
         other = random.choice([each for each in self.keys if each != key])
         puts = ask.batch([ask.Put(key, value), ask.Put(other, b"7" if other.startswith(b"n") else value)])

@@ -26,6 +26,9 @@ NOT_AN_INTEGER: Final = 8
 REFUSED: Final = 9
 """The command can't be carried out now. It leaves no trace, so its client may send it again."""
 
+OUTDATED: Final = 18
+"""The command was made before its shard split. No attempt of it has changed anything, or ever will."""
+
 
 class Failure(NamedTuple):
     """A command's or query's result that is an error."""
@@ -47,10 +50,10 @@ class Machine(Protocol):
     It uses no clock, no randomness and no I/O, since all that it does must follow from the entries alone.
     """
 
-    def check(self, command: bytes) -> None:
+    def check(self, command: bytes) -> Any:
         """Raise InvalidCommand or LimitExceeded unless this is a well-formed command within the limits.
 
-        The answer doesn't depend on the state.
+        The answer doesn't depend on the state. The machine of a shard returns the decoded command.
         """
 
     def join(self, commands: Sequence[bytes]) -> bytes:

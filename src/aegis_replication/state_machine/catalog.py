@@ -13,8 +13,8 @@ from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
+from aegis_replication.state_machine.splitting import ShardState
 
 _SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
 _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
@@ -89,7 +89,7 @@ def shard_machine(
 ) -> SessionMachine:
     """Return a new machine for a shard. It keeps fewer results than that of a single group: a node has many."""
     machine: SessionMachine = SessionMachine(
-        Participant(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote)),
+        ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote)),
         sessions_max=sessions_max,
         idle_ms=idle_ms,
         result_bytes_max=_SESSION_RESULT_BYTES,

@@ -24,7 +24,8 @@ class FrozenMap:
 
     __slots__ = ("__weakref__", "_before", "_gone", "_items", "_keys", "_last")
 
-    def __init__(self, items: dict[bytes, _Stored], keys: Any) -> None:
+    def __init__(self, items: dict[bytes, _Stored], keys: Any, after: bytes | None = None) -> None:
+        """With `after`, the copy holds only the keys behind that one."""
         # The map itself, which goes on changing.
         self._items, self._keys = items, keys
         # The former items of keys that were written since, and that no piece holds yet; None for keys that were absent.
@@ -32,7 +33,7 @@ class FrozenMap:
         # Those among these keys that were deleted since, and perhaps set again.
         self._gone: Any = SortedSet()
         # The last key that a piece holds. Invariant: `_before` has no key up to it.
-        self._last: bytes | None = None
+        self._last = after
 
     def keep(self, key: bytes, *, is_leaving: bool = False) -> None:
         """Keep the item of `key`, which is about to be written, or deleted if `is_leaving`."""

@@ -103,6 +103,11 @@ def machine_of(piece: bytes) -> tuple[str, int]:
     return head.kind, head.sessions
 
 
+def head_without_sessions(kind: str) -> bytes:
+    """Return the piece that stands before the state of a wrapped machine of this kind if there are no sessions."""
+    return _ENCODER.encode(_Head(kind, FORMAT_VERSION, 0, 0))
+
+
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _LINES_DECODER: msgspec.msgpack.Decoder[list[_SessionLine]] = msgspec.msgpack.Decoder(list[_SessionLine])
@@ -221,10 +226,10 @@ class SessionMachine:
 
     # --- before a command is logged ---
 
-    def check(self, command: bytes) -> None:
-        """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
+    def check(self, command: bytes) -> tuple[SessionId, int, int, Any]:
+        """Return a command decoded. Raises InvalidCommand or LimitExceeded if it is malformed or out of bounds."""
         try:
-            session, sequence, floor, body = self._command.decode(command)
+            session, sequence, floor, body = decoded = self._command.decode(command)
             if self._deep is not None and len(command) > _SHALLOW_BYTES:
                 self._deep(_DEEPER * b"\x91" + command)
         except Exception as error:  # of a user's types, too
@@ -235,6 +240,7 @@ class SessionMachine:
             _check_session(session, sequence, floor, body)
         if body is not None:
             self.inner.check(body)
+        return decoded
 
     def _why_unknown(self, command: bytes) -> str:
         """Explain that a command is meant for another kind of machine; "" if it isn't."""

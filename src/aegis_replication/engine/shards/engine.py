@@ -1,6 +1,7 @@
 """The engine of a sharded cluster's node: it opens and frees replicas as the catalog says, and reports on them."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -27,24 +28,22 @@ from aegis_replication.engine.shards.backups import ShardBackups
 from aegis_replication.engine.shards.freeing import Freeing
 from aegis_replication.engine.shards.gathering import Gathering
 from aegis_replication.engine.shards.manager import Manager
+from aegis_replication.engine.shards.replica import ShardReplica
 from aegis_replication.engine.shards.requests import ShardRequests
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
 from aegis_replication.engine.shards.settler import Settler
 from aegis_replication.engine.shards.specs import ShardOptions, shard_config, shard_introduction, shard_spec
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup
+from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
-from aegis_replication.shard.reports import ReplicaReport, Report, Settle
-from aegis_replication.state_machine.commands import Stats, encode_query
+from aegis_replication.shard.reports import Report, Settle
 
 _PAUSE_PERIODS: Final = 10
 """For how many periods a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
 
 _GATHERED_MAX: Final = 512
 """So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
-
-_STATS: Final = encode_query(Stats())
 
 
 class ShardedEngine(ReplicationEngine):
@@ -109,6 +108,10 @@ class ShardedEngine(ReplicationEngine):
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
 
+    def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
+        """Return the constructor of the replica of `group`."""
+        return Replica if group == CATALOG_GROUP else partial(ShardReplica, self._saved)
+
     @property
     def catalog(self) -> Catalog:
         """The catalog that this node acts on. Its revision only rises, also over restarts."""
@@ -147,9 +150,12 @@ class ShardedEngine(ReplicationEngine):
         self._settler.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
-            if replica.has_new_members and replica is not self.home:
-                self._steer(replica)
-                is_report_due = is_report_due or replica.raft.is_leader
+            if isinstance(replica, ShardReplica):
+                if replica.has_split:  # a period begins, to report it and to found the new shard if that is known
+                    replica.has_split, self._next_period_ms = False, self.now_ms
+                if replica.has_new_members:
+                    self._steer(replica)
+                    is_report_due = is_report_due or replica.raft.is_leader
         if CATALOG_GROUP in collected:
             if is_revised := self._saved.advance(effects):
                 self._requests.set_catalog(self.catalog)
@@ -187,8 +193,10 @@ class ShardedEngine(ReplicationEngine):
             placement = self.catalog.placements[shard]
             if shard not in self.replicas and shard not in self.freeing.until_ms:
                 self._open(placement, effects)
-            if replica := self._replica(shard):
+            if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
+                if isinstance(parent := self.replicas.get(placement.parent), ShardReplica):
+                    replica.inherit(parent.state.split_off, effects)
                 self._steer(replica)
                 is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
                 if is_due and steering.hand_to_wanted_leader(replica.raft, self.catalog):
@@ -214,10 +222,10 @@ class ShardedEngine(ReplicationEngine):
             table.pop(shard, None)
         self.freeing.begin(shard, effects)
 
-    def _steer(self, replica: Replica) -> None:
+    def _steer(self, replica: ShardReplica) -> None:
         """Let a shard's replica take its next step towards the placement, if it leads."""
         replica.has_new_members = False
-        if replica.raft.is_leader:
+        if replica.may_steer:
             self._replica(replica.group)
             steering.steer(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
 
@@ -231,7 +239,7 @@ class ShardedEngine(ReplicationEngine):
         report = Report(
             self._own_introduction.incarnation,
             self.catalog.revision,
-            {shard: self._report_on(replica) for shard, replica in self.replicas.items() if replica is not self.home},
+            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, ShardReplica)},
             (*self.freeing.until_ms, *self._closed),
             self._options.site,
             may_lead=self.home.raft.config.priority > 0,
@@ -241,16 +249,6 @@ class ShardedEngine(ReplicationEngine):
             self.manager.on_report(self.node, report)
         else:
             effects.messages.append((leader, CATALOG_GROUP, report))
-
-    def _report_on(self, replica: Replica) -> ReplicaReport:
-        """Return the report on one shard's replica."""
-        raft, placement = replica.raft, self.catalog.placements[replica.group]
-        keys = replica.machine.query(_STATS).keys
-        if not steering.has_settled(raft, placement):
-            return ReplicaReport(keys, replica.size_bytes, raft.term if raft.is_leader else 0)
-        return ReplicaReport(
-            keys, replica.size_bytes, raft.term, placement.version, EntryId(raft.term, raft.log.committed)
-        )
 
     # --- events ---
 

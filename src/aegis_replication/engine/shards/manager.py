@@ -14,7 +14,7 @@ from aegis_replication.engine.administration import WAITING_MAX
 from aegis_replication.engine.effects import Effects, RoleChanged
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.replies import Caller, reply_invalid, reply_refused, reply_results
-from aegis_replication.engine.shards import decisions, orders
+from aegis_replication.engine.shards import decisions, orders, splits
 from aegis_replication.engine.shards.overview import describe
 from aegis_replication.engine.shards.survey import Survey
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
@@ -62,13 +62,13 @@ class Manager:
     # --- input ---
 
     def on_report(self, node: NodeId, report: Report) -> None:
-        """Note a member's report. While shards move, the next decision follows soon."""
+        """Note a member's report. While shards move or split, the next decision follows soon."""
         home = self._home
         if not self._term or home.raft.configuration.incarnations.get(node, report.incarnation) != report.incarnation:
             return
         before = self._survey.reports.get(node)
         self._survey.add(node, report)
-        is_moving = not all(placement.is_settled for placement in self._catalog.placements.values())
+        is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
         if is_moving or before is None or before.revision != report.revision:
             self._due_ms = min(self._due_ms, home.now_ms + home.raft.config.heartbeat_interval_ms / 2)
 
@@ -113,12 +113,14 @@ class Manager:
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
-        noted = decisions.note_leaders(decisions.note_settled(catalog, self._survey), self._survey)
+        noted = splits.note_splits(catalog, self._survey)
+        noted = decisions.note_leaders(decisions.note_settled(noted, self._survey), self._survey)
         noted = decisions.note_nodes(noted, raft.configuration, self._survey)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
         self._due_ms = home.now_ms + self._survey.period_ms
-        return self._revise(decisions.begin_moves(catalog, self._survey), effects) or self._change_members()
+        planned = splits.order_oversized(decisions.begin_moves(catalog, self._survey), self._survey)
+        return self._revise(planned, effects) or self._change_members()
 
     def _may_decide(self) -> bool:
         """Whether this node leads, has applied its whole log, and has heard the nodes."""
@@ -206,11 +208,13 @@ def _news(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
         if node in old.nodes and row.state != old.nodes[node].state:
             yield f"{node} is {'removed' if row.is_removed else row.state}", row.is_lost
     for shard, placement in new.placements.items():
-        before, voters = old.placements[shard], ", ".join(placement.shard.voters) or "no node"
-        if placement.version != before.version:
+        before, voters = old.placements.get(shard), ", ".join(placement.shard.voters) or "no node"
+        if before is None:
+            yield f"shard {shard} is split off from shard {placement.parent}, on {voters}", False
+        elif placement.version != before.version:
             yield f"shard {shard} moves to {voters}: {placement.why}", False
         elif before.settled_version not in (0, placement.settled_version):
             yield f"shard {shard} has moved to {voters}", False
     was_founded, is_founded = (all(each.settled_version for each in side.placements.values()) for side in (old, new))
-    if is_founded and not was_founded:
+    if is_founded and not was_founded and not new.splits:
         yield f"all {len(new.placements)} shards have leaders", False

@@ -8,11 +8,12 @@ from aegis_replication.admin import AdminRequest, Jointly
 from aegis_replication.consensus.changes import AddLearner, Remove, Replace
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.engine.shards.decisions import move_obstacle
+from aegis_replication.engine.shards.splits import order_split
 from aegis_replication.engine.shards.survey import Survey
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
-from aegis_replication.ids import NodeId
-from aegis_replication.management import ManagementRequest, MoveReplica, Rebalance, SetNodeState, SetPolicy
-from aegis_replication.shard.catalog import Catalog, CatalogNode
+from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.management import ManagementRequest, MoveReplica, Rebalance, SetNodeState, SetPolicy, SplitShard
+from aegis_replication.shard.catalog import SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Catalog, CatalogNode, Placement
 from aegis_replication.shard.planning import HOLDING, Move, crowding
 
 _REPLACE_AFTER_MS_MIN: Final = 1000
@@ -24,6 +25,8 @@ def carry_out(request: ManagementRequest, catalog: Catalog, survey: Survey) -> C
         return _set_node_state(request, catalog)
     if isinstance(request, MoveReplica):
         return _move_replica(request, catalog, survey)
+    if isinstance(request, SplitShard):
+        return order_split(request, _placement(request.shard, catalog), catalog, survey)
     if isinstance(request, Rebalance):
         return replace(catalog, is_rebalancing=True)
     if isinstance(request, SetPolicy):
@@ -37,6 +40,14 @@ def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
     if node not in members:
         raise UnknownMember(f"{node} is not a node of this cluster: name one of {', '.join(sorted(members))}")
     return members[node]
+
+
+def _placement(shard: GroupId, catalog: Catalog) -> Placement:
+    """Return the placement of `shard`. Raises InvalidArgument if there is no such shard."""
+    if shard not in catalog.placements:
+        known = f"{min(catalog.placements)} to {max(catalog.placements)}"
+        raise InvalidArgument(f"there is no shard {shard}: this cluster has {known} (aegis shard map)")
+    return catalog.placements[shard]
 
 
 def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
@@ -63,10 +74,7 @@ def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
 def _move_replica(request: MoveReplica, catalog: Catalog, survey: Survey) -> Catalog:
     """Begin to move one replica."""
     shard, source, target = request.shard, request.source, request.target
-    placement = catalog.placements.get(shard)
-    if placement is None:
-        known = f"{min(catalog.placements)} to {max(catalog.placements)}"
-        raise InvalidArgument(f"there is no shard {shard}: this cluster has {known} (aegis shard map)")
+    placement = _placement(shard, catalog)
     _member(source, catalog)
     state, before = _member(target, catalog).state, placement.shard.voters
     if target in before and source not in before:
@@ -93,6 +101,10 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
         if request.replace_after_ms < _REPLACE_AFTER_MS_MIN:
             raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give a second or more")
         sharding = replace(sharding, replace_after_ms=request.replace_after_ms)
+    if request.split_bytes is not None:
+        if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
+            raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
+        sharding = replace(sharding, split_bytes=request.split_bytes)
     return replace(catalog, sharding=sharding)
 
 

@@ -3,11 +3,12 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from aegis_replication.engine.shards import splits
 from aegis_replication.engine.shards.decisions import MOVES_AT_ONCE, is_half_silent, plan_moves
 from aegis_replication.engine.shards.survey import Survey
 from aegis_replication.ids import NodeId
 from aegis_replication.management import MoveRow, NodeRow, ShardOverview, ShardRow
-from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement
 from aegis_replication.shard.planning import HOLDING, Move
 from aegis_replication.shard.reports import ReplicaReport
 
@@ -37,6 +38,8 @@ def describe(catalog: Catalog, survey: Survey, bytes_per_second: int) -> ShardOv
         moves=catalog.moves,
         moved_bytes=catalog.moved_bytes,
         notes=tuple(_notes(catalog, survey)),
+        splitting=tuple(sorted(splits.splitting(catalog, survey))),
+        splits=catalog.splits,
     )
 
 
@@ -53,7 +56,7 @@ def _shard_row(placement: Placement, survey: Survey) -> ShardRow:
     """Return the row of one shard, with the figures of its leader, or else of any copy."""
     shard, leader, copies = placement.shard, survey.leader(placement), survey.copies(placement)
     told = survey.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
-    return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes)
+    return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
 
 
 def _move_row(placement: Placement, row: ShardRow, survey: Survey) -> MoveRow:
@@ -90,6 +93,8 @@ def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
     for node, report in sorted(survey.reports.items()):
         if report.is_full:
             yield f"the disk of {node} is full, so no replica moves there: make room, or decommission the node"
+    if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, survey)):
+        yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
     if is_half_silent(catalog, survey):
         yield "half of the nodes or more are silent, so none is replaced: start them, or decommission them"
     else:

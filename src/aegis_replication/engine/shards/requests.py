@@ -1,9 +1,5 @@
 """Requests to a node of a sharded cluster: each is checked against the shard map before a replica gets it."""
 
-from typing import Any, Final
-
-import msgspec
-
 from aegis_replication import wire
 from aegis_replication.admin import Members, decode_admin
 from aegis_replication.engine.effects import Effects
@@ -11,17 +7,11 @@ from aegis_replication.engine.events import Requested
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.replies import reply_error, reply_invalid, reply_refused, reply_results
 from aegis_replication.engine.shards.manager import Manager
-from aegis_replication.errors import UNDECODABLE, ChangePending, ChangeRefused, InvalidArgument, InvalidCommand
+from aegis_replication.engine.shards.replica import ShardReplica
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.management import Routes, decode_management
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.shard.map import Shard, ShardMap
-from aegis_replication.state_machine.commands import Command, keys_of
-from aegis_replication.state_machine.two_phase import Commit, Decide, Prepare, anchor_of, place_of
-
-_COMMAND: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, Command | Prepare | Commit | Decide | None]
-)
-_TWO_PHASE: Final = frozenset((Prepare, Commit, Decide))
+from aegis_replication.shard.map import ShardMap
 
 
 class ShardRequests:
@@ -70,52 +60,17 @@ class ShardRequests:
         reply_results([caller], [routes], effects.replies)
 
     def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:
-        """Give a request to `replica`. If there is none, or the client's map is another one, answer MOVED."""
+        """Give a request to `replica`. If there is none, answer MOVED."""
         caller, body = (event.connection, event.number), event.body
         shard = None if self._map is None else self._map.get(event.group)
         try:
-            if shard is None or replica is None:
+            if shard is None or not isinstance(replica, ShardReplica):
                 effects.replies.append(reply_error(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind == wire.ADMIN:
                 if not isinstance(decode_admin(body), Members):
                     raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")
                 replica.on_request(event, effects)
-            elif not body.startswith(wire.GENERATION.pack(shard.generation)):
-                effects.replies.append(reply_error(caller, wire.MOVED, [shard]))
             else:
-                body = body[wire.GENERATION.size :]
-                if event.kind == wire.COMMAND:
-                    self._check_keys(body, shard)
-                replica.on_request(Requested(*caller, event.kind, event.group, body), effects)
+                replica.on_routed(event, effects)
         except InvalidArgument as error:
             effects.replies.append(reply_invalid(caller, error))
-
-    def _check_keys(self, command: bytes, shard: Shard) -> None:
-        """Raise InvalidCommand if a command names a key of another shard: no reader would find it here."""
-        assert self._map is not None, "a shard without a map"
-        try:
-            session, sequence, _, body = _COMMAND.decode(command)
-        except UNDECODABLE:
-            return  # it names no keys, or the machine says what is wrong
-        if type(body) in _TWO_PHASE:
-            _check_transaction(body, (shard.id, session, sequence), self._map)
-            body = getattr(body, "part", None)
-        for key in () if body is None else keys_of(body):
-            if (owner := self._map.shard_for_key(key)) is not shard:
-                raise InvalidCommand(f"key {key[:100]!r} belongs to shard {owner.id}, not {shard.id}: send it there")
-
-
-def _check_transaction(command: Prepare | Commit | Decide, place: tuple[int, bytes, int], shards: ShardMap) -> None:
-    """Raise InvalidCommand if a command, sent to this shard, session and sequence, could not be settled rightly."""
-    shard, session, _ = place
-    if isinstance(command, Prepare):
-        anchor = anchor_of(command.transaction)
-        if not session or anchor <= shard or shards.get(anchor) is None:
-            raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its anchor")
-    elif isinstance(command, Commit):
-        if place_of(command.transaction) != place:
-            raise InvalidCommand("a Commit must have the shard, session and sequence that its transaction's id names")
-        if any(other >= shard or shards.get(other) is None for other in command.others):
-            raise InvalidCommand(f"a Commit in shard {shard} names {command.others[:10]}: name only lower shards")
-    elif any(anchor_of(transaction) != shard for transaction, _ in command.items):
-        raise InvalidCommand(f"shard {shard} is not the anchor of these transactions: send a Decide to their anchor")

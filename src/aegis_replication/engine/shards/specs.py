@@ -11,8 +11,8 @@ from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.ids import NodeId
-from aegis_replication.log import NOTHING
-from aegis_replication.shard.catalog import Catalog, Placement, Sharding
+from aegis_replication.log import NOTHING, SnapshotMeta
+from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog, Placement, Sharding
 from aegis_replication.shard.planning import Site
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.catalog import shard_machine
@@ -38,7 +38,7 @@ def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> Group
         spec,
         config=shard_config(spec.config, catalog),
         limits=replace(spec.limits, waiting_read_bytes=read_bytes),
-        bootstrap=first_configuration(placement),
+        bootstrap=None if placement.parent else first_configuration(placement),
         introduction=shard_introduction(spec.introduction),
     )
 
@@ -74,6 +74,13 @@ def _share(budget: int, node: NodeId, catalog: Catalog) -> int:
 def first_configuration(placement: Placement) -> Configuration | None:
     """Return the first entry's configuration while a shard is new; None afterwards: a leader sends the log then."""
     return None if placement.settled_version else Configuration(placement.settled_voters, placement=1)
+
+
+def first_snapshot(placement: Placement) -> SnapshotMeta:
+    """Return the head of the snapshot that a shard has in the place of a first entry if it was split off."""
+    configuration = first_configuration(placement)
+    assert configuration is not None, f"shard {placement.shard.id} isn't new"
+    return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
 
 
 def shard_introduction(introduction: Introduction) -> Introduction:

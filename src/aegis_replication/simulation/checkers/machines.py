@@ -127,8 +127,8 @@ class WatchedMachine:
         self._checker = checker
         self.applied: LogIndex = 0
 
-    def check(self, command: bytes) -> None:
-        self.inner.check(command)
+    def check(self, command: bytes) -> Any:
+        return self.inner.check(command)
 
     def join(self, commands: Sequence[bytes]) -> bytes:
         return self.inner.join(commands)

@@ -11,8 +11,10 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from aegis_replication.errors import InvariantBroken
+from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
 from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.splitting import Outdated, Release, Split
 from aegis_replication.state_machine.two_phase import (
     Commit,
     Decide,
@@ -23,12 +25,13 @@ from aegis_replication.state_machine.two_phase import (
     format_id,
     place_of,
 )
-from aegis_replication.wire import REFUSED
+from aegis_replication.wire import OUTDATED, REFUSED
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, ask.Command | Prepare | Commit | Settling | None]]).decode
+_Body: TypeAlias = ask.Command | Prepare | Commit | Settling | Split | Release | Outdated | None
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 
 class Ledger:
@@ -61,7 +64,7 @@ class Ledger:
 class ShardModel(KeyValueModel):
     """What a shard's machine must answer, and the states of its keys in the serial order."""
 
-    __slots__ = ("_ledger", "prepared", "records", "serial")
+    __slots__ = ("_last_split", "_ledger", "prepared", "records", "serial", "split_off")
 
     promise: ClassVar[str] = "shards obey locks and sessions"
 
@@ -72,6 +75,8 @@ class ShardModel(KeyValueModel):
         self.prepared: dict[bytes, tuple[ask.Batch, Writes]] = {}
         self.records: dict[bytes, set[int]] = {}
         self.serial: list[Items] = [{}]  # the oldest first
+        self._last_split: Split | None = None
+        self.split_off: dict[bytes, ShardModel] = {}  # the models of new shards, by their first tokens
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
@@ -105,8 +110,35 @@ class ShardModel(KeyValueModel):
                 for transaction, shard in told:
                     self.records.get(transaction, set()).discard(shard)
                 return None
+            case Split():
+                return not self.prepared and self._split(body)
+            case Release():
+                return None
+            case Outdated():
+                return failure(OUTDATED)
+        return self._write(body)
+
+    def _split(self, split: Split) -> bool:
+        """Move the keys from a token on to the model of a new shard, and return True."""
+        self._last_split = split
+        new = self.split_off[split.at] = ShardModel(self._ledger, self.sessions_max, self.idle_ms)
+        new.items = {key: item for key, item in self.items.items() if self._has_left(key)}
+        new.revision, new._position, new.serial = self.revision, self._position, [dict(new.items)]
+        new.history = {key: [(0, item)] for key, item in new.items.items()}
+        self.items = {key: item for key, item in self.items.items() if key not in new.items}
+        self.serial.append(dict(self.items))
+        return True
+
+    def _has_left(self, key: bytes) -> bool:
+        """Whether `key` belongs to a shard that was split off from this one."""
+        return self._last_split is not None and token_of(self._last_split.strategy, key) >= self._last_split.at
+
+    def _write(self, body: Any) -> Answer:
+        """Return the answer to a command about keys."""
         plain = getattr(body, "part", body)
         batch = plain if isinstance(plain, ask.Batch) else ask.Batch((plain,))
+        if any(map(self._has_left, ask.keys_of(batch))):
+            raise InvariantBroken("each key has one shard", f"{body!r:.200} is carried out behind a split")
         if any(_conflict(batch, held) for held, _ in self.prepared.values()):
             return failure(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
         before = dict(self.items)

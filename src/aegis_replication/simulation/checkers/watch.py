@@ -64,20 +64,31 @@ class Watch:
         make_machine: Callable[[], Machine],
         make_model: Callable[[], SessionModel],
     ) -> None:
-        self.groups = tuple(groups)
+        self.groups: tuple[GroupId, ...] = ()
         self.durability = DurabilityChecker()
-        self.agreement = {group: AgreementChecker(group, self.durability) for group in groups}
-        self.members = {group: MembersChecker(group, self.durability, self._format_highest) for group in groups}
-        self.machines = {group: MachineChecker(group, make_model()) for group in groups}
-        self.pressure = {group: PressureChecker() for group in groups}
-        self.stamps = {group: StampChecker() for group in groups}
-        self.acknowledged = {group: Acknowledged() for group in groups}
-        self.levels = {group: LevelsChecker() for group in groups}
+        self.agreement: dict[GroupId, AgreementChecker] = {}
+        self.members: dict[GroupId, MembersChecker] = {}
+        self.machines: dict[GroupId, MachineChecker] = {}
+        self.pressure: dict[GroupId, PressureChecker] = {}
+        self.stamps: dict[GroupId, StampChecker] = {}
+        self.acknowledged: dict[GroupId, Acknowledged] = {}
+        self.levels: dict[GroupId, LevelsChecker] = {}
+        for group in groups:
+            self._add_group(group, make_model())
         # Whose disks hold the data of another cluster.
         self.foreign: set[NodeId] = set()
         # All of the cluster; filled as they are made.
         self.hosts: dict[NodeId, Host] = {}
         self._make_machine, self._make_model = make_machine, make_model
+
+    def _add_group(self, group: GroupId, model: SessionModel) -> None:
+        """Make the checkers of a group whose machines begin as `model` is."""
+        self.groups += (group,)
+        self.agreement[group] = AgreementChecker(group, self.durability)
+        self.members[group] = MembersChecker(group, self.durability, self._format_highest)
+        self.machines[group] = MachineChecker(group, model)
+        self.pressure[group], self.stamps[group] = PressureChecker(), StampChecker()
+        self.acknowledged[group], self.levels[group] = Acknowledged(), LevelsChecker()
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
         """A replica's machine, watched."""

@@ -11,6 +11,7 @@ from aegis_replication.simulation.mutants.own_state import OWN_STATE
 from aegis_replication.simulation.mutants.pressure import PRESSURE
 from aegis_replication.simulation.mutants.reads import READS
 from aegis_replication.simulation.mutants.shards import SHARDS
+from aegis_replication.simulation.mutants.splits import SPLITS
 from aegis_replication.simulation.mutants.stamps import STAMPS
 from aegis_replication.simulation.mutants.storage import STORAGE
 from aegis_replication.simulation.mutants.transactions import TRANSACTIONS
@@ -31,6 +32,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *COMPARISON,
     *STAMPS,
     *SHARDS,
+    *SPLITS,
     *TRANSACTIONS,
 )
 

@@ -19,7 +19,7 @@ from aegis_replication.state_machine.catalog import catalog_of
 _SHARDS: Final = 4
 
 
-def _take_applied(saved: SavedCatalog, effects: Effects) -> bool:
+def take_applied(saved: SavedCatalog, effects: Effects) -> bool:
     """Act on whatever the catalog's machine shows, also while it replays old entries."""
     before, saved.catalog = saved.catalog, catalog_of(saved._home.machine)
     return saved.catalog.revision != before.revision
@@ -45,7 +45,7 @@ SHARDS = (
     Mutant(
         "catalog_not_saved",
         "a node acts on a catalog that its disk doesn't hold as a snapshot, and so on older ones after a restart",
-        (instead(SavedCatalog, "advance", _take_applied),),
+        (instead(SavedCatalog, "advance", take_applied),),
         _SHARDS,
     ),
     Mutant(

@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication.cross_shard import settling
 from aegis_replication.cross_shard.coordinator import Coordinator
-from aegis_replication.engine.shards import requests
+from aegis_replication.engine.shards import admission
 from aegis_replication.engine.shards.settler import Settler
 from aegis_replication.engine.waits import LockWaits, Waiter
 from aegis_replication.log import Entry
@@ -156,7 +156,7 @@ TRANSACTIONS = (
         "commit_in_new_session",
         "a commit whose session has expired is sent again in a new one, and the anchor takes it",
         around(Teller, "_give_up", _commit_in_new_session),
-        instead(requests, "_check_transaction", lambda *arguments: None),
+        instead(admission, "_check_transaction", lambda *arguments: None),
     ),
     _mutant(
         "older_member_not_checked",

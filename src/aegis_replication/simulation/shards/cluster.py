@@ -13,7 +13,10 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.management import ManagementRequest, encode_management
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, Sharding
+from aegis_replication.shard.map import ShardMap
 from aegis_replication.shard.planning import Site, place
+from aegis_replication.simulation.checkers.model import SessionModel
+from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Question
@@ -21,6 +24,10 @@ from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.simulation.shards.watch import ShardWatch
 from aegis_replication.simulation.standing import describe_hosts, running
+from aegis_replication.simulation.subject import KeyValueSubject
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.catalog import shard_machine
+from aegis_replication.state_machine.splitting import shard_state_of
 from aegis_replication.storage.base import FORMAT_SHARDED
 
 _CHUNK_BYTES: Final = 500
@@ -30,6 +37,22 @@ _CHUNK_BYTES: Final = 500
 def order(request: ManagementRequest) -> Question:
     """Return a request about shards in the form in which an operator sends it."""
     return Question(wire.MANAGE, encode_management(request))
+
+
+class ShardSubject(KeyValueSubject):
+    """The machine of a shard, with room for `more_sessions`, and its model."""
+
+    def __init__(self, ledger: Ledger, more_sessions: int = 0) -> None:
+        super().__init__()
+        self._ledger, self._more_sessions = ledger, more_sessions
+
+    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
+        """Return a new machine for one replica."""
+        return shard_machine(sessions_max=sessions_max + self._more_sessions, idle_ms=idle_ms)
+
+    def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
+        """Return the model of one shard."""
+        return ShardModel(self._ledger, sessions_max + self._more_sessions, idle_ms)
 
 
 class ShardedCluster(Cluster):
@@ -44,8 +67,9 @@ class ShardedCluster(Cluster):
     def __init__(self, nodes: int, sharding: Sharding, *, zones: int = 1, **options: Any) -> None:
         self.sharding, self._zones = sharding, zones
         self.commands = b""  # that the program of a new node reads; only runs with an upgrade describe them
-        # The ids and ranges of the shards. Only the catalog knows their nodes.
+        # The ids and ranges of the first shards. Only the catalog knows their nodes.
         self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
+        options["machine"] = options.get("machine") or ShardSubject(Ledger())
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
         self.period_ms = self._config.election_timeout_max_ms
 
@@ -68,9 +92,14 @@ class ShardedCluster(Cluster):
         """The committed members of the catalog's group, which are the cluster's nodes."""
         return self.watch.catalog.members[CATALOG_GROUP]
 
+    @property
+    def shards(self) -> ShardMap:
+        """The shards of the newest catalog."""
+        return ShardMap(self.sharding.strategy, self.catalog.shards or self.ranges)
+
     def group_of(self, key: bytes) -> GroupId:
         """Return the shard that holds `key`."""
-        return self.ranges.shard_for_key(key).id
+        return self.shards.shard_for_key(key).id
 
     def joining(self, node: NodeId) -> AddLearner:
         """Return the request by which `node` joins the cluster."""
@@ -136,3 +165,5 @@ class ShardedCluster(Cluster):
             yield f"{replicas[0].node} doesn't lead shard {shard}"
         elif any(replica.applied != replicas[0].raft.log.last_index for replica in replicas):
             yield f"a replica of shard {shard} lags"
+        elif shard_state_of(replicas[0].machine).split_off is not None:
+            yield f"shard {shard} keeps keys that it has split off"

@@ -1,4 +1,4 @@
-"""The faults of a sharded cluster: nodes that come, go and die, shards moved by hand, and crashes amid moves."""
+"""The faults of a sharded cluster: nodes that come, go and die, shards moved and split, and crashes amid that."""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -7,7 +7,7 @@ from typing import Final
 from aegis_replication.consensus.changes import Remove
 from aegis_replication.consensus.quorum import is_supported
 from aegis_replication.ids import NodeId
-from aegis_replication.management import MoveReplica, Rebalance, SetNodeState
+from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, SplitShard
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, Task, Wish
@@ -22,6 +22,7 @@ _CRASHES: Final[Mapping[Step, str]] = {
     "revising": "manager_killed",
     "steering": "crash_while_steering",
     "freeing": "crash_while_freeing",
+    "splitting": "crash_while_splitting",
 }
 
 COUNTED: Final = (
@@ -38,6 +39,7 @@ COUNTED: Final = (
     "stranger_refused",
     "shard_moved_away",
     "shard_moved_back",
+    "split_ordered",
     "rebalance_ordered",
     "snapshots_stalled",
     *_CRASHES.values(),
@@ -49,7 +51,18 @@ COUNTED: Final = (
 class ShardFaults:
     """Strikes every few periods, with a choice of the kinds in `_STRIKES` that is drawn for each run."""
 
-    __slots__ = ("_agenda", "_away", "_cluster", "_crashes", "_kinds", "_lost", "_operators", "_random", "_rot")
+    __slots__ = (
+        "_agenda",
+        "_away",
+        "_cluster",
+        "_crashes",
+        "_kinds",
+        "_lost",
+        "_operators",
+        "_random",
+        "_rot",
+        "split_keys",
+    )
 
     def __init__(self, cluster: ShardedCluster, random: Random, rot: Rot) -> None:
         self._cluster, self._random, self._rot = cluster, random, rot
@@ -60,11 +73,14 @@ class ShardFaults:
         self._crashes = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASHES}
         self._away: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
+        self.split_keys: list[bytes] = []  # the keys that clients use
 
     def begin(self) -> None:
         """Strike from now on."""
         self._cluster.watch.on_step = self._on_step
         self._within(1.0, self._strike)
+        if self._random.random() < 0.7:
+            self._within(6.0, self._split)
 
     def dismiss(self) -> None:
         """Strike no more, start the nodes that are away, and give up the requests that the cluster doesn't need."""
@@ -84,12 +100,16 @@ class ShardFaults:
             self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
 
     def _strike(self) -> None:
-        """Let the next fault happen, once the cluster has shards."""
+        """Let a fault happen now, and the next one within a few periods."""
+        self._strike_once()
+        self._within(4.0, self._strike)
+
+    def _strike_once(self) -> None:
+        """Let a fault happen if the cluster has shards already."""
         if self._cluster.catalog.revision and self._nodes():
             strike = self._random.choice(self._kinds)
             self._cluster.trace.note("nemesis", strike.__name__)
             strike(self)
-        self._within(4.0, self._strike)
 
     def _within(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
         """Call `action` at some time within so many periods, unless the faults are over by then."""
@@ -150,6 +170,16 @@ class ShardFaults:
     def rebalance(self) -> None:
         """Ask for balance, also where the cluster doesn't seek it by itself."""
         self._ask("rebalance_ordered", order(Rebalance()))
+
+    def _split(self) -> None:
+        """Split the shard of a key, there or in the middle, and again later. Often another fault strikes meanwhile."""
+        random = self._random
+        key = random.choice(self.split_keys)
+        shard = self._cluster.shards.shard_for_key(key)
+        self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, random.choice((key, None)))))
+        if random.random() < 0.4:
+            self._within(0.5, self._strike_once)
+        self._within(16.0, self._split)
 
     def move_and_back(self) -> None:
         """Move a replica to another node, and back as soon as the manager allows. Adds a node if none is free."""

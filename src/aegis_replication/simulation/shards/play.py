@@ -1,4 +1,4 @@
-"""One seed on a sharded cluster: faults while clients work and shards move, then healing, rest and the last checks."""
+"""One seed on a sharded cluster: faults while clients work and shards move and split, then healing and the checks."""
 
 from random import Random
 from typing import Final
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from aegis_replication.consensus.lease import CLOCK_ERROR
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
 from aegis_replication.simulation import clocks, transfers
 from aegis_replication.simulation.clocks import ClockPlan, elsewhere
 from aegis_replication.simulation.disk import DiskSpeed
@@ -44,11 +44,13 @@ class ShardedPlay:
     __slots__ = ("cluster", "faults", "nemesis", "plan", "workload")
 
     def __init__(self, seed: int, shards: int, subject: Subject | None = None) -> None:
-        random = Random(f"{seed}/shards")
+        random, splitting = Random(f"{seed}/shards"), Random(f"{seed}/splits")
         plan = self.plan = _draw_plan(random)
         clock_plan = _draw_clock_plan(random)
         transfer_plan = transfers.draw_transfer_plan(random) if random.random() < 0.6 else TransferPlan()
         sharding = Sharding(
+            strategy="range" if splitting.random() < 0.2 else "hash",
+            split_bytes=splitting.choice((0, SPLIT_BYTES_MIN, 2 * SPLIT_BYTES_MIN)),
             shard_count=shards,
             replication_factor=min(plan.nodes, random.choice((3, 3, 3, 3, 3, 3, 3, 1, 2, 5))),
             auto_rebalance=random.random() < 0.6,
@@ -77,6 +79,7 @@ class ShardedPlay:
         self.workload = ShardWorkload(cluster.ranges, plan.skew)
         self.nemesis = Nemesis(cluster, plan, clock_plan, transfer_plan)
         self.faults = faults.ShardFaults(cluster, cluster.clock.random("shard faults"), self.nemesis.rot)
+        self.faults.split_keys += self.workload.keys
         for index in range(1, plan.clients + 1):
             cluster.add_client(
                 index,
@@ -102,14 +105,14 @@ class ShardedPlay:
         self.nemesis.dismiss()
         self.faults.dismiss()
         self._heal()
-        for ask in self.workload.read_all():
+        for ask in self.workload.read_all(cluster.shards):
             cluster.ask(ask)
         cluster.check()
 
     def _heal(self) -> None:
         """End the faults, give the cluster enough nodes, and let it come to rest."""
         cluster = self.cluster
-        within_ms = (80 + 2 * len(cluster.ranges)) * _PERIOD_MS
+        within_ms = (80 + 2 * len(cluster.shards)) * _PERIOD_MS
         cluster.network.is_orderly = True
         cluster.revive()
         for client in cluster.clients.values():

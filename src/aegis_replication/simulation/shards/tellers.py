@@ -1,7 +1,6 @@
 """Simulated clients that run transactions over shards with the production coordinator, and stall or die midway."""
 
 from collections.abc import Generator, Mapping
-from itertools import count
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -11,7 +10,7 @@ from aegis_replication.cross_shard.coordinator import Coordinator, divide
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.ids import GroupId
 from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel
-from aegis_replication.simulation.shards.clients import RoutingClient
+from aegis_replication.simulation.shards.clients import RoutingClient, key_in
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
 from aegis_replication.state_machine import commands as ask
@@ -52,24 +51,26 @@ class Teller(RoutingClient):
             timeout_ms=timeout_ms,
         )
         self._cluster, self._ledger = cluster, ledger
-        self._ids = [shard.id for shard in cluster.ranges][:4]  # few, so that tellers meet
-        self._accounts = [self._key_in(shard, b"account/%d/" % number) for shard in self._ids for number in range(3)]
-        self._marks = [self._key_in(shard, b"mark/") for shard in self._ids]
+        self._ranges = ranges = cluster.ranges  # the map by which the present piece of work is done
+        ids = [shard.id for shard in ranges][:4]  # few, so that tellers meet
+        numbers = range(3 if len(ids) > 1 else 9)
+        self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
+        self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
         self._mishaps = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
         self.script: Script | None = None
         self._awaited: set[int] = set()
         self._results: dict[GroupId, Any] = {}
 
-    def _key_in(self, shard: GroupId, prefix: bytes) -> bytes:
-        """Return the first key with this prefix that belongs to `shard`."""
-        return next(key for number in count() if self._cluster.group_of(key := prefix + b"%d" % number) == shard)
+    def _shard_of(self, key: bytes) -> GroupId:
+        """Return the shard that holds `key`, as far as this teller knows."""
+        return self._ranges.shard_for_key(key).id
 
     # --- what it does ---
 
     def _work(self) -> Script:
         """Do one thing, drawn at random."""
         random, chance = self._random, self._random.random()
-        payer, payee, witness = random.sample(self._accounts, 3)
+        payer, payee, witness = random.sample(self.accounts, 3)
         mark = random.choice(self._marks)
         if chance < 0.35:
             yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
@@ -79,10 +80,10 @@ class Teller(RoutingClient):
         elif chance < 0.62:
             yield from self._audit()
         elif chance < 0.8:
-            yield from self._read(self._accounts, is_scan=True)
+            yield from self._read(self.accounts, is_scan=True)
         else:
             write = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
-            yield {self._cluster.group_of(getattr(write, "key", mark)): write}
+            yield {self._shard_of(getattr(write, "key", mark)): write}
 
     def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
         """Move money in a transaction: often all that the payer has, so that keys come and go."""
@@ -96,15 +97,15 @@ class Teller(RoutingClient):
 
     def _audit(self) -> Script:
         """Add up all accounts in a transaction."""
-        found = yield from self._read(self._accounts)
-        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self._accounts, found)))):
+        found = yield from self._read(self.accounts)
+        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self.accounts, found)))):
             check_sum(found, "a committed transaction")
 
     def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
         """Read keys and have the answers checked. Returns the items found; None if a shard didn't answer."""
         parts: dict[GroupId, list[bytes]] = {}
         for key in keys:
-            parts.setdefault(self._cluster.group_of(key), []).append(key)
+            parts.setdefault(self._shard_of(key), []).append(key)
         since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
         answers = yield {id_: ask.Range(*_ACCOUNTS) if is_scan else ask.GetMany(tuple(parts[id_])) for id_ in parts}
         found: Items = {}
@@ -123,7 +124,8 @@ class Teller(RoutingClient):
 
     def _commit(self, batch: ask.Batch) -> Script:
         """Carry out a batch as the real client does; returns whether it is known to be committed."""
-        parts = divide(batch, lambda each: [self._cluster.group_of(each.key)] if hasattr(each, "key") else self._ids)
+        marked = sorted(set(map(self._shard_of, self._marks)))
+        parts = divide(batch, lambda each: [self._shard_of(each.key)] if hasattr(each, "key") else marked)
         if len(parts) == 1:
             return any(answer[0] for answer in (yield dict.fromkeys(parts, batch)).values())
         coordinator = Coordinator(parts, self._random.choice((1, 100, 100, PATIENCE_MS)))
@@ -185,7 +187,7 @@ class Teller(RoutingClient):
     def _next(self) -> None:
         """Begin the next piece of work, unless one is under way."""
         if not self.stopped and self.script is None:
-            self.script = self._work()
+            self.script, self._ranges = self._work(), self.map or self._ranges
             self._resume(self.script, None)
 
     def _resume(self, script: Script, results: Any) -> None:
@@ -211,7 +213,8 @@ class Teller(RoutingClient):
             session = self.sessions.get(shard) or self._open(shard)
             sequence = session.next_sequence
             session.next_sequence += 1
-        asked = Ask(shard, body, (), is_query, is_anywhere=is_query and self._random.random() < 0.3)
+        is_anywhere = is_query and self._random.random() < 0.3
+        asked = Ask(shard, body, (), is_query, is_anywhere, generation=self._ranges[shard].generation)
         self._number = number = self._number + 1
         self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
         self._attempt(number)

@@ -3,14 +3,11 @@
 from typing import Final
 
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
+from aegis_replication.simulation.checkers.transactions import Ledger
 from aegis_replication.simulation.shards import tellers, upgrades
+from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.play import ShardedPlay
 from aegis_replication.simulation.shards.tellers import Teller, check_sum
-from aegis_replication.simulation.subject import KeyValueSubject
-from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.catalog import shard_machine
 
 TRANSACTIONS_COUNTED: Final = (*tellers.COUNTED, *upgrades.COUNTED)
 """The kinds of faults that only runs with transactions count."""
@@ -23,22 +20,6 @@ _SETTLED_WITHIN_MS: Final = 6_000.0
 """After healing, for the longest patience of a teller, the grace, and some looks of the leaders."""
 
 
-class _ShardSubject(KeyValueSubject):
-    """The machine of a shard, with room for the sessions of the tellers, and its model."""
-
-    def __init__(self, ledger: Ledger) -> None:
-        super().__init__()
-        self._ledger = ledger
-
-    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        """Return a new machine for one replica."""
-        return shard_machine(sessions_max=sessions_max + _TELLERS, idle_ms=idle_ms)
-
-    def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        """Return the model of one shard."""
-        return ShardModel(self._ledger, sessions_max + _TELLERS, idle_ms)
-
-
 class TransactionPlay(ShardedPlay):
     """A ShardedPlay in which transactions run beside the faults, the moves and the plain requests."""
 
@@ -46,12 +27,13 @@ class TransactionPlay(ShardedPlay):
 
     def __init__(self, seed: int, shards: int) -> None:
         self.ledger = Ledger()
-        super().__init__(seed, shards, _ShardSubject(self.ledger))
+        super().__init__(seed, shards, ShardSubject(self.ledger, _TELLERS))
         cluster, first = self.cluster, self.plan.clients + 1
         for client in cluster.clients.values():
             client.pause_ms *= 4  # the time of a run goes to the tellers
         self._tellers = [Teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_TELLERS)]
         cluster.clients.update({teller.index: teller for teller in self._tellers})
+        self.faults.split_keys += self._tellers[0].accounts
 
     def to_the_end(self) -> None:
         """Play the run. Some runs begin with a rolling upgrade."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -29,11 +29,11 @@ class _OlderMachine(WatchedMachine):
 
     __slots__ = ()
 
-    def check(self, command: bytes) -> None:
-        """Raise InvalidCommand for a command of two-phase commit."""
+    def check(self, command: bytes) -> Any:
+        """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
         if not _is_plain(self.join([command])):
             raise InvalidCommand(f"{self._node} doesn't know this command")
-        super().check(command)
+        return super().check(command)
 
     def apply_in_steps(self, entry: Entry) -> Steps:
         """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""

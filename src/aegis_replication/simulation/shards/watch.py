@@ -5,19 +5,22 @@ from typing import Any, Literal, TypeAlias
 
 from msgspec.structs import replace
 
-from aegis_replication.engine.effects import Effects, RoleChanged
+from aegis_replication.engine.effects import Effects, RoleChanged, SaveSnapshot
+from aegis_replication.engine.replica import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication.log import RecoveredGroup
+from aegis_replication.log import Entry, RecoveredGroup
+from aegis_replication.shard.catalog import FIRST_ENTRY
 from aegis_replication.simulation.checkers.catalog import CatalogChecker
+from aegis_replication.simulation.checkers.transactions import ShardModel
 from aegis_replication.simulation.checkers.watch import Watch
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.catalog import catalog_machine, catalog_of
 
-Step: TypeAlias = Literal["revising", "steering", "freeing"]
-"""A step of a move: the catalog's leader writes a change, a shard's leader a configuration, or a node frees a shard."""
+Step: TypeAlias = Literal["revising", "steering", "freeing", "splitting"]
+"""The catalog's leader writes a change, a shard's leader a configuration, a node frees or splits a shard."""
 
 
 class ShardWatch(Watch):
@@ -55,10 +58,21 @@ class ShardWatch(Watch):
             self.catalog.on_replica(replica.raft)
             if group == CATALOG_GROUP:
                 self.catalog.on_applied(host.node, catalog_of(replica.machine))
+                self._add_new_shards()
                 self.catalog.on_acting(host.node, host.incarnation, host.engine.catalog.revision)
             elif (host.node, group) not in self._open:
                 self._on_opened(host, group)
         super().on_turn(host)
+
+    def _add_new_shards(self) -> None:
+        """Make the checkers of the shards that are new in the catalog. Some shard's log must have split each off."""
+        placements = self.catalog.newest.placements
+        for shard in sorted(placements.keys() - self.machines.keys()):
+            parent, start = self.machines[placements[shard].parent].model, placements[shard].shard.start
+            if not isinstance(parent, ShardModel) or start not in parent.split_off:
+                raise InvariantBroken("each key has one shard", f"no shard has split at {start!r}, as the catalog says")
+            self._add_group(shard, parent.split_off.pop(start))
+            self.agreement[shard].committed.append((FIRST_ENTRY, 0))
 
     def _on_opened(self, host: Host, shard: GroupId) -> None:
         """Check that a node may have a new replica of `shard`."""
@@ -73,12 +87,16 @@ class ShardWatch(Watch):
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         """Check effects that are about to be carried out, and tell of the steps of moves among them."""
+        if any(isinstance(each, SaveSnapshot) and each.meta.id == FIRST_ENTRY for each in effects.snapshot_requests):
+            self.on_step(host, "splitting")
         if effects.writes or effects.changes:
             for write in effects.writes:
                 if write.is_gone:
                     self._on_freeing(host, write.group)
                 elif write.group == CATALOG_GROUP and host.leads and any(each.payload for each in write.entries):
                     self.on_step(host, "revising")
+                elif write.entries and _is_own_command(write.entries[-1], host.replica(write.group)):
+                    self.on_step(host, "splitting")
             for changed in effects.configurations:
                 if changed.configuration.placement > 1 and host.replica(changed.group).raft.is_leader:
                     self.on_step(host, "steering")
@@ -113,3 +131,8 @@ class ShardWatch(Watch):
     def on_disk(self, node: NodeId) -> set[GroupId]:
         """Return the shards that `node` has opened and not freed to the end."""
         return {shard for holder, shard in self._open | self._freeing if holder == node}
+
+
+def _is_own_command(entry: Entry, replica: Replica) -> bool:
+    """Whether an entry holds a Split or Release that `replica` has just proposed."""
+    return bool(entry.count) and entry.index == replica.commands.held_until

@@ -1,0 +1,170 @@
+"""The machine of a shard that can split, and the commands that only a shard's leader makes for that.
+
+The keys that are split off stay in the replicated state until the new shard has them on a majority of its disks.
+Sessions and the records of commits aren't handed on: the shard that got a write always knows what became of it.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.ids import SessionId
+from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
+from aegis_replication.state_machine.commands import Delete, DeleteRange, _Message
+from aegis_replication.state_machine.frozen_map import FrozenMap
+from aegis_replication.state_machine.key_value import FORMAT_VERSION
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.participant import Participant
+from aegis_replication.state_machine.sessions import head_without_sessions
+from aegis_replication.state_machine.two_phase import Vote
+
+WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
+
+_FORMAT_WITH_GENERATION: Final = 3
+_PIECE_BYTES: Final = 128 * 1024
+"""The size of the pieces that are split off. It decides states: never change it."""
+
+_RUNS: Final = 1_024
+"""Into at least so many runs of keys a large state is divided when it is weighed."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
+
+
+class Split(_Message, frozen=True, tag=13):
+    """Split off the keys from the token `at` on, unless a transaction is prepared. Result: whether it was done."""
+
+    strategy: Strategy
+    at: bytes
+
+
+class Release(_Message, frozen=True, tag=14):
+    """Forget the keys that were split off. Result: None."""
+
+
+class Outdated(_Message, frozen=True, tag=15):
+    """Stands in the log for a command of an earlier generation, so that its session answers if it was carried out."""
+
+
+_OF_LEADERS: Final = frozenset((Split, Release, Outdated))
+
+
+class SplitOff(msgspec.Struct, frozen=True):
+    """The keys that a split has taken out of a shard."""
+
+    at: bytes  # the new shard's first token
+    generation: int  # of both shards after the split
+    pieces: tuple[bytes, ...]  # a snapshot of a key-value machine
+
+    def first_snapshot(self) -> Iterator[bytes]:
+        """Return the pieces of the new shard's first snapshot. They are the same on every node."""
+        return chain([head_without_sessions(KEYS_AND_VALUES), _head(self.generation, 0)], self.pieces)
+
+
+class ShardState(Participant):
+    """A Participant that counts its splits, and keeps what the last one took out until that is released."""
+
+    __slots__ = ("generation", "split_off")
+
+    def __init__(self, limits: KeyValueLimits | None, close: Callable[[SessionId, int, Vote], None]) -> None:
+        super().__init__(limits, close)
+        self.generation = 1
+        self.split_off: SplitOff | None = None
+        self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
+
+    def check(self, command: Any) -> None:
+        """Raise InvalidCommand or LimitExceeded for a command that is malformed, out of bounds or not for clients."""
+        if type(command) in self._writes:
+            self._limits.check(command)
+        elif type(command) in _OF_LEADERS:
+            raise InvalidCommand(f"only a shard's leader makes a {type(command).__name__}: use `aegis shard split`")
+        else:
+            super().check(command)
+
+    def weigh(self) -> Iterator[tuple[bytes, int, int]]:
+        """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
+        start, length = b"", min(max(len(self) // _RUNS, 1), STEP_KEYS)
+        while keys := list(islice(self._keys.irange(start), length)):
+            yield keys[0], len(keys), sum([len(key) + len(self._items[key][0]) for key in keys])
+            start = keys[-1] + b"\0"
+
+    # --- commands ---
+
+    def _split(self, command: Split) -> Steps:
+        """Take the keys from a token on out of the map. Both shards count their versions on from the present one."""
+        if self.intents.prepared:
+            return False
+        revision, count = self._revision, len(self)
+        pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
+        self._revision = revision
+        self.generation += 1
+        head = _encode((self.kind, FORMAT_VERSION, revision, count - len(self)))
+        self.split_off = SplitOff(command.at, self.generation, (head, *pieces))
+        return True
+
+    def _take_range(self, at: bytes) -> Steps:
+        """Remove the keys from `at` on, and return them as pieces of a snapshot."""
+        before = next(self._keys.irange(None, at, (True, False), reverse=True), None)
+        pieces = []
+        for lines in FrozenMap(self._items, self._keys, after=before).pieces(_PIECE_BYTES):
+            pieces.append(_encode(lines))
+            yield from self._delete_range(DeleteRange(at, None, len(lines)))
+            yield STEP_KEYS
+        return pieces
+
+    def _take_hashed(self, at: bytes) -> Steps:
+        """Remove the keys whose hashed tokens are `at` or higher, and return them as pieces of a snapshot."""
+        pieces = []
+        for lines in FrozenMap(self._items, self._keys).pieces(_PIECE_BYTES):
+            if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
+                pieces.append(_encode(taken))
+            for key, _, _ in taken:
+                self._delete(Delete(key))
+            yield max(len(lines), STEP_KEYS)
+        return pieces
+
+    def _release(self, command: Release) -> None:
+        """Forget the keys that were split off."""
+        self.split_off = None
+
+    # --- snapshots ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return a consistent copy of the state. After a split, the generation and what is split off come first."""
+        if self.generation == 1:
+            return super().freeze()
+        kept = [self.split_off.at, *self.split_off.pieces] if self.split_off else []
+        return chain([_head(self.generation, len(kept))], kept, super().freeze())
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        stream = iter(pieces)
+        first = next(stream, b"")
+        kind, format_version, generation, count = _HEAD.decode(first)
+        if (kind, format_version) != (self.kind, _FORMAT_WITH_GENERATION):
+            stream, generation, count = chain([first], stream), 1, 0
+        kept = []
+        for piece in islice(stream, count):
+            kept.append(bytes(piece))
+            yield
+        yield from super().restore_in_steps(stream)
+        self.generation = generation
+        self.split_off = SplitOff(kept[0], generation, tuple(kept[1:])) if kept else None
+
+
+def shard_state_of(machine: Machine) -> ShardState:
+    """Return the state in a shard's machine, however it is wrapped."""
+    inner: Any = machine
+    while not isinstance(inner, ShardState):
+        inner = inner.inner
+    return inner
+
+
+def _head(generation: int, pieces: int) -> bytes:
+    """Return the first piece of a state that has split or was split off."""
+    return _encode((KEYS_AND_VALUES, _FORMAT_WITH_GENERATION, generation, pieces))
