@@ -40,7 +40,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-grpc test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -72,6 +72,10 @@ test: install ## the tests of every change; TESTS=tests/paper for a part
 
 test-long: install ## the tests that take too long for `make test`
 	$(BIN)/pytest $(TESTS) -m long -n $(WORKERS) --dist loadgroup
+
+test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
+	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \
+		-W ignore::pytest.PytestAssertRewriteWarning
 
 test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproject.toml admits
 	$(BIN)/python -m venv --clear $(LOWEST_VENV)

@@ -33,7 +33,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
-from aegis_replication.transport.kinds import TransportKind, with_scheme
+from aegis_replication.transport.kinds import ITERATIONS, TransportKind, with_scheme
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
@@ -94,6 +94,7 @@ async def make_node(config: NodeConfig) -> Node:
             introduction=introduction,
             consistency_level=config.replication.consistency_level,
             listening_seconds=called_within(config.peer_listen),
+            transport_iterations=ITERATIONS[config.transport.kind],
             founding_refusal=founding_refusal,
             shards=shards,
             rescue_digest=rescue_digest,

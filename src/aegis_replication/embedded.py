@@ -37,7 +37,7 @@ from aegis_replication.storage.directory import has_identity
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.base import ClientPort, PeerTransport
-from aegis_replication.transport.kinds import TransportKind, check_kind
+from aegis_replication.transport.kinds import ITERATIONS, TransportKind, check_kind
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.memory import MemoryNetwork, default_network
 from aegis_replication.transport.memory_clients import MemoryClientPort
@@ -274,6 +274,7 @@ class EmbeddedNode:
                 cluster=self.cluster,
                 introduction=introduction,
                 listening_seconds=called_within(self._peer_listen) if self._peer_listen else 0.0,
+                transport_iterations=ITERATIONS[self.kind],
                 checks_peers=self.checks_peers,
                 shards=self._shards,
             ),

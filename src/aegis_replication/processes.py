@@ -4,6 +4,7 @@ All calls block: use them in scripts, not on an event loop.
 """
 
 import contextlib
+import functools
 import os
 import signal
 import socket
@@ -43,7 +44,6 @@ from aegis_replication.transport.tls_layer import certified_of, explain_failure,
 _LOOPBACK = "127.0.0.1"
 _RESERVED_MAX = 100
 _reserved: deque[socket.socket] = deque()  # bound to ports of `free_ports`, so that no other program gets them
-_bridges = LoopThread("aegis-grpc")  # moves the bytes of connections over gRPC; started for the first one
 _bridges_lock = threading.Lock()
 
 
@@ -184,9 +184,16 @@ def _open_bridge(address: str, credentials: Credentials | None, timeout: float) 
     from aegis_replication.transport.grpc.bridge import open_bridge
 
     with _bridges_lock:
-        if not _bridges.is_alive:
-            _bridges.start()
-    return _bridges.call(open_bridge(address, credentials, timeout))
+        thread = _bridges_thread()
+    return thread.call(open_bridge(address, credentials, timeout))
+
+
+@functools.cache
+def _bridges_thread() -> LoopThread:
+    """Return the thread that moves the bytes of blocking connections over gRPC. The first call starts it."""
+    thread = LoopThread("aegis-grpc")
+    thread.start()
+    return thread
 
 
 def ask_status(

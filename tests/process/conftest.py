@@ -191,7 +191,7 @@ def loaded() -> Callable[..., object]:
 
     @asynccontextmanager
     async def run(cluster: LocalProcesses, seed: int) -> AsyncIterator[Load]:
-        async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS, tls=cluster.tls) as database:
+        async with connect(cluster.url, timeout=HUNG_SECONDS, tls=cluster.tls) as database:
             load = Load(database, seed)
             running = asyncio.create_task(load.run())
             try:

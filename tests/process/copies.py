@@ -130,7 +130,9 @@ ORIGINAL = Original()
 def read_program() -> None:
     """Import all that a node or a command may use."""
     for module in pkgutil.walk_packages(aegis_replication.__path__, "aegis_replication."):
-        if not module.name.startswith(("aegis_replication.simulation", "aegis_replication.testing")):
+        if not module.name.startswith(
+            ("aegis_replication.simulation", "aegis_replication.testing", "aegis_replication.transport.grpc")
+        ):
             importlib.import_module(module.name)
     for extra in ("cyclopts", "rich.console", "uvloop"):
         if importlib.util.find_spec(extra.partition(".")[0]) is not None:

@@ -1,6 +1,7 @@
 """A program that uses gRPC on several event loops and threads, forks, and ends without closing its node."""
 
 import asyncio
+import logging
 import os
 import sys
 import warnings
@@ -34,6 +35,7 @@ def count_in_child(address: str) -> None:
 
 def main(address: str) -> None:
     """Run a node at `address` in one thread, and its clients in others."""
+    logging.getLogger("aegis.node").setLevel(logging.ERROR)  # a busy machine causes warnings
     sync.open(None, listen=address, transport="grpc", own_thread=True).__enter__()
     db = sync.connect(f"grpc://{address}", timeout=HUNG_SECONDS)
     db.increment("count")

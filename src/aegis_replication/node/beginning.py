@@ -34,6 +34,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = "aegis"
     introduction: Introduction = Introduction()  # what the node says of itself in its first handshakes
     listening_seconds: float = 0.0  # for which a lone founder waits for members of an earlier cluster to call it
+    transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: str = "quorum"  # for clients that name none
     founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster

@@ -50,6 +50,7 @@ from aegis_replication.transport.base import ClientPort, PeerTransport
 
 log = logging.getLogger("aegis.node")
 
+_LONG_TURN_MS: Final = 2.0
 _CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _WARNING_SECONDS: Final = 60.0  # at least, between two warnings of an event loop that stood still
@@ -102,6 +103,7 @@ class Node:
         self._started_at = 0.0  # on the node's clock, in seconds
         self._failed: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
 
+        self._iterations_to_skip = 0  # of the event loop, before the next turn
         self._is_turn_scheduled = False  # whether the event loop will call `_run_turn` without a timer
         self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._stopping: asyncio.Task[None] | None = None
@@ -380,6 +382,11 @@ class Node:
 
     def _run_turn(self) -> None:
         """Take a turn, unless the node has stopped. Any error in it ends the node."""
+        if self._iterations_to_skip:
+            self._iterations_to_skip -= 1
+            self._is_turn_scheduled = True
+            self._loop.call_soon(self._run_turn)
+            return
         self._is_turn_scheduled = False
         if not self._may_take_turn:
             return
@@ -407,6 +414,8 @@ class Node:
             self._catalog_news.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
+        if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
+            self._iterations_to_skip = self.options.transport_iterations
 
     def _follow_rules(self) -> None:
         """Enforce the newest access rules. A read that waits for this node to catch up must pass these, too."""

@@ -1,4 +1,4 @@
-"""What a node needs of its network: the contracts that the TCP transports and those in memory keep."""
+"""What a node needs of its network: the contracts that the transports in memory, over TCP and over gRPC keep."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
@@ -49,8 +49,8 @@ class PeerTransport(Protocol):
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
         """Send one packet, its length first. It is dropped when the peer can't be reached or too much waits for it.
 
-        The packet is on its way when this returns, unless the peer's socket is full: nothing waits for the end of the
-        event loop's turn. Bulk packets keep their order among themselves, and others may overtake them.
+        Over TCP the packet is on its way when this returns, unless the peer's socket is full; over gRPC it leaves after
+        the event loop's turn. Bulk packets keep their order among themselves, and others may overtake them.
         """
 
     def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:

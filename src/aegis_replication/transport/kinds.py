@@ -17,6 +17,9 @@ TransportKind: TypeAlias = Literal["tcp", "grpc", "both"]
 
 SCHEMES: Final[dict[str, TransportKind]] = {"": "tcp", "aegis": "tcp", "grpc": "grpc"}
 
+ITERATIONS: Final[dict[TransportKind, int]] = {"tcp": 0, "grpc": 4, "both": 4}
+"""The further iterations of the event loop that a packet needs. A long turn in each would delay heartbeats too much."""
+
 HTTP2_START: Final = b"PRI "  # of a client's preface (RFC 9113 §3.4); as a length it is beyond any handshake's
 
 ONLY_TCP_START: Final = "the node speaks TCP"  # never change it: callers decide by it
