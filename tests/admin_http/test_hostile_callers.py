@@ -317,3 +317,16 @@ def test_a_port_that_stops_leaves_nobody_waiting() -> None:
             assert not opened.connections
 
     run(test)
+
+
+def test_one_address_leaves_connections_for_others() -> None:
+    async def test() -> None:
+        async with client_port(limits=HttpLimits()) as opened:
+            callers = [Caller(opened) for _ in range(opened.limits.connections)]
+
+            await callers[-1].settle()
+
+            assert len(opened.connections) < opened.limits.connections
+            assert "32 connections from you" in callers[32].answer()[2]["error"]
+
+    run(test)

@@ -15,6 +15,7 @@ LAST = {
     "sync_client.py": "jobs: 100",
     "bank.py": "sum of all accounts: 1000",
     "levels.py": "one node's answer, perhaps old: hello again",
+    "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_orders.py": "each order is there once: True",
     "watch_the_cluster.py": "still degraded",
 }

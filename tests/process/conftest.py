@@ -128,6 +128,8 @@ class Load:
         self.most = [0] * tasks
         self.troubles: list[str] = []
         self.acknowledged = 0
+        self.unknown = 0  # writes whose outcome is unknown
+        self.running: asyncio.Task[None]
 
     async def run(self) -> None:
         """Until `end`."""
@@ -139,6 +141,11 @@ class Load:
         """Begin nothing new."""
         self._ending = True
 
+    async def finish(self) -> None:
+        """Wait for the writes under way. Raises the error of any write that failed."""
+        self.end()
+        await self.running
+
     async def _write(self, task: int) -> None:
         number = 0
         while not self._ending:
@@ -147,12 +154,14 @@ class Load:
             try:
                 await self._database.put(key, value, timeout=HUNG_SECONDS)
             except OutcomeUnknown:
+                self.unknown += 1
                 continue
             self.written[key] = value
             self.acknowledged += 1
             try:
                 count = await self._database.increment(b"count/%d" % task, timeout=HUNG_SECONDS)
             except OutcomeUnknown:
+                self.unknown += 1
                 self.most[task] += 1
                 continue
             self.acknowledged += 1
@@ -193,7 +202,7 @@ def loaded() -> Callable[..., object]:
     async def run(cluster: LocalProcesses, seed: int) -> AsyncIterator[Load]:
         async with connect(cluster.url, timeout=HUNG_SECONDS, tls=cluster.tls) as database:
             load = Load(database, seed)
-            running = asyncio.create_task(load.run())
+            load.running = running = asyncio.create_task(load.run())
             try:
                 yield load
             finally:

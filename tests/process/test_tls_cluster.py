@@ -1,0 +1,252 @@
+"""Real nodes with TLS: whom they refuse, and that TLS is turned on and certificates are exchanged under load."""
+
+import asyncio
+import http.client
+import socket
+import ssl
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from certificate_sets import Certificates
+
+from aegis_replication import Tls, connect, sync, wire
+from aegis_replication.bench.crowd import crowd
+from aegis_replication.cli.main import main
+from aegis_replication.consensus.messages import AppendEntries
+from aegis_replication.errors import Refused
+from aegis_replication.log import EntryId
+from aegis_replication.processes import Connection
+from aegis_replication.state_machine import commands
+from aegis_replication.transport.addresses import parse_address
+from aegis_replication.transport.tls import Credentials
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+HUNG_SECONDS = 60.0
+HIGH_TERM = 1_000_000
+# Without a session, so that the node would apply it each time that it comes.
+COUNT_UP = wire.encode_hello(wire.Hello("client", 1, 1)) + wire.encode_request(
+    wire.COMMAND, 1, 1, commands.encode_command(b"", 1, 1, commands.Increment(b"count"))
+)
+
+
+def until(is_true) -> None:
+    deadline = time.monotonic() + HUNG_SECONDS
+    while not is_true():
+        assert time.monotonic() < deadline, "hung"
+        time.sleep(0.02)
+
+
+def converse(address: str, tls: Tls | None, message: bytes, *, packets: int = 2) -> tuple[bytes, bytes]:
+    """Send `message`, and read `packets` or to the end. Returns the answer or TLS alert, and the bytes on the wire."""
+    with socket.create_connection(parse_address(address, what=""), HUNG_SECONDS) as plain:
+        if tls is None:
+            plain.sendall(message)
+            return b"".join(iter(lambda: plain.recv(65536), b"")), message
+        incoming, outgoing, recorded, answer = ssl.MemoryBIO(), ssl.MemoryBIO(), b"", b""
+        wrapped = Credentials(tls).current().dialing.wrap_bio(incoming, outgoing)
+        while len(wire.split_packets(answer, 1 << 20)[0]) < packets:
+            try:
+                message = message and message[wrapped.write(message) :]
+                if not (more := wrapped.read(65536)):
+                    break
+                answer += more
+            except ssl.SSLWantReadError:
+                recorded += (data := outgoing.read())
+                plain.sendall(data)
+                assert incoming.write(plain.recv(65536)), "closed without a reason"
+            except ssl.SSLError as error:
+                return str(error).encode(), recorded
+        return answer, recorded
+
+
+def play_again(address: str, recorded: bytes) -> None:
+    """Send recorded bytes, and wait until the node has answered them."""
+    with socket.create_connection(parse_address(address, what=""), HUNG_SECONDS) as plain:
+        plain.sendall(recorded)
+        assert plain.recv(65536)
+
+
+def fetch(node, path: str, ca: Path | None, cert: Path | None = None) -> tuple[int, str]:
+    """Return a page as an ordinary, strict HTTPS client gets it; without `ca` by plain HTTP."""
+    connection = http.client.HTTPConnection(node.http_address, timeout=HUNG_SECONDS)
+    if ca:
+        context = ssl.create_default_context(cafile=ca)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        if cert:
+            context.load_cert_chain(cert, Path(cert).with_suffix(".key"))
+        connection = http.client.HTTPSConnection(node.http_address, timeout=HUNG_SECONDS, context=context)
+    with closing(connection):
+        connection.request("GET", path)
+        with connection.getresponse() as answer:
+            return answer.status, answer.read().decode()
+
+
+def term_of(cluster) -> int:
+    return cluster.status(["n1"], timeout=HUNG_SECONDS)["n1"]["groups"]["1"]["term"]
+
+
+@pytest.fixture
+def alone(cluster_of):
+    """A cluster of one node that requires TLS, the node, and its authority. It leads throughout."""
+    cluster = cluster_of(count=1, tls=True, http=True)
+    cluster.nodes["n1"].environment |= {
+        "AEGIS_RAFT__ELECTION_TIMEOUT_MIN": "20000",
+        "AEGIS_RAFT__ELECTION_TIMEOUT_MAX": "40000",
+    }
+    cluster.start()
+    cluster.wait_caught_up()
+    return cluster, cluster.nodes["n1"], Certificates(cluster.directory / "certs")
+
+
+def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
+    cluster = cluster_of(count=2, tls=True, http=True)
+    cluster.start()
+    cluster.wait_caught_up()
+    cluster.nodes["n2"].kill()
+    node, certs = cluster.nodes["n1"], Certificates(cluster.directory / "certs")
+    hello = wire.Hello(
+        "peer", 1, 1, "tests", "n2", target="n1", format_highest=9, configuration=99, configuration_term=HIGH_TERM
+    )
+    take_over = wire.encode_hello(hello) + wire.encode_message(1, AppendEntries(HIGH_TERM, EntryId(0, 0), 0, 1))
+
+    def answer_to(tls: Tls | None) -> bytes:
+        return converse(node.peer_address, tls, take_over, packets=1)[0]
+
+    assert b"requires TLS" in answer_to(None)
+    assert b"certificate required" in answer_to(certs.none())
+    assert b"certificate expired" in answer_to(certs.expired("node", "n2"))
+    assert b"unknown ca" in answer_to(certs.foreign("node", "n2"))
+    assert b"that of node n3, not of 'n2'" in answer_to(certs.good("node", "n3"))
+    (certs.ca.parent / "n2.crt").unlink()
+    assert b"client n2, who can't speak as a node" in answer_to(certs.good("client", "n2"))
+    assert term_of(cluster) < HIGH_TERM
+
+    (certs.ca.parent / "n2.crt").unlink()
+    _, recorded = converse(node.peer_address, certs.good("node", "n2"), take_over, packets=1)
+    until(lambda: term_of(cluster) >= HIGH_TERM)  # so the same bytes do change the state, from the right sender
+    play_again(node.peer_address, recorded)
+    assert (
+        'aegis_peer_connections_closed_total{reason="refused"} 7'
+        in fetch(node, "/metrics", certs.ca, cluster.tls.cert)[1]
+    )
+
+
+def test_bad_clients_and_a_recorded_conversation_change_nothing(alone):
+    cluster, node, certs = alone
+    bad = {
+        "requires TLS": None,
+        "requires a certificate": certs.none(),
+        "certificate expired": certs.expired("client", "old"),
+        "unknown ca": certs.foreign("client", "admin"),
+    }
+
+    for reason, tls in bad.items():
+        assert reason.encode() in converse(node.client_address, tls, COUNT_UP)[0]
+        with pytest.raises(Refused, match=reason):
+            Connection(node.client_address, tls=tls, timeout=HUNG_SECONDS)
+        with pytest.raises(Refused, match=reason), sync.connect(cluster.endpoints, tls=tls, timeout=HUNG_SECONDS) as db:
+            db.increment("count")
+    for _ in range(2):
+        _, recorded = converse(node.client_address, cluster.tls, COUNT_UP)
+    play_again(node.client_address, recorded)
+
+    with sync.connect(cluster.endpoints, tls=cluster.tls, timeout=HUNG_SECONDS) as db:
+        assert db.increment("count") == 3
+    assert b"count" not in recorded
+    until(lambda: "refused 127.0.0.1: this port requires TLS" in node.log_path.read_text())
+
+
+def test_pages_need_a_certificate_and_probes_do_not(alone):
+    cluster, node, certs = alone
+
+    renewed = certs.authority.issue("node", "n1", days=9, renew=True)
+    _, metrics = fetch(node, "/metrics", certs.ca, cluster.tls.cert)
+
+    figures = dict(line.rsplit(" ", 1) for line in metrics.splitlines() if line.startswith("aegis_tls_"))
+    assert {name: float(value) for name, value in figures.items()} == {
+        'aegis_tls_expiry_timestamp_seconds{certificate="node"}': renewed.expires.timestamp(),
+        'aegis_tls_expiry_timestamp_seconds{certificate="authority"}': certs.authority.own.expires.timestamp(),
+        'aegis_tls_plain_connections{door="clients"}': 0,
+        'aegis_tls_plain_connections{door="peers"}': 0,
+        "aegis_tls_reload_failed": 0,
+    }
+    assert fetch(node, "/livez?verbose", certs.ca) == (200, "{}\n")
+    assert [fetch(node, "/v1/status", ca)[0] for ca in (None, certs.ca)] == [400, 403]
+
+
+def test_commands_work_beside_idle_and_slow_connections_and_all_files_are_private(alone):
+    cluster, node, _ = alone
+    target = ["--endpoints", cluster.endpoints, "--tls-cert", cluster.tls.cert]
+    bench = "bench kv --clients 2 --keys 8 --value-bytes 99000 --seconds 0.1 --warmup-seconds 0 --allow-memory"
+
+    with crowd(node.client_address, cluster.tls, idle=4, slow=4):
+        codes = [main([*words.split(), *target]) for words in ("kv put a b --timeout 60", "status", bench)]
+
+    assert codes == [0, 0, 0]
+    assert node.terminate() == 0
+    assert not [path for path in node.directory.rglob("*") if path.stat().st_mode & 0o077]
+
+
+async def test_the_authority_and_all_certificates_are_exchanged_under_load(cluster_of, loaded, tmp_path):
+    cluster = cluster_of(tls=True)
+    old, new = Certificates(cluster.directory / "certs"), Certificates(tmp_path / "new")
+    dismissed = old.good("client", "dismissed")
+    cluster.start()
+
+    async def write_on_new_connections() -> None:
+        async with connect(cluster.endpoints, tls=cluster.tls, timeout=HUNG_SECONDS) as db:
+            await db.put("new", "connection")
+        await load.wait_more(50)
+
+    def trust(*authorities: Path) -> None:
+        (tmp_path / "bundle").write_bytes(b"".join(each.read_bytes() for each in authorities))
+        (tmp_path / "bundle").replace(old.ca)
+
+    await asyncio.to_thread(cluster.wait_caught_up)
+    async with loaded(cluster, 1) as load:
+        trust(old.ca, new.ca)
+        new.authority.own.key.replace(old.authority.own.key)
+        for role, name in [*(("node", name) for name in cluster.nodes), ("client", "admin")]:
+            await write_on_new_connections()
+            Certificates(old.ca.parent).good(role, name)
+        trust(new.ca)
+        await write_on_new_connections()
+        cluster.add("n4").start()  # its links are new, and it knows only the new authority
+        await asyncio.to_thread(cluster.wait_answering, "n4", timeout=HUNG_SECONDS)
+        await load.finish()
+
+        assert await load.find_lost() == []
+    assert not load.unknown
+    for node in cluster.nodes.values():
+        with pytest.raises(Refused, match="unknown ca"):
+            Connection(node.client_address, tls=dismissed, timeout=HUNG_SECONDS)
+
+
+@pytest.mark.long
+async def test_a_running_cluster_turns_tls_on_node_by_node(cluster_of, loaded, tmp_path):
+    cluster, certs = cluster_of(), Certificates(tmp_path / "certs")
+    cluster.start()
+
+    for mode, client in (("prefer", None), ("require", certs.good("client", "alice"))):
+        cluster.tls = client
+        async with loaded(cluster, 1) as load:
+            for name, node in cluster.nodes.items():
+                await load.wait_more(100)
+                assert await asyncio.to_thread(node.terminate) == 0
+                node.environment |= {
+                    "AEGIS_NODE__TLS": mode,
+                    "AEGIS_NODE__TLS_CERT": str(certs.good("node", name).cert),
+                }
+                node.start()
+                await asyncio.to_thread(cluster.wait_answering, name, timeout=HUNG_SECONDS)
+            await load.finish()
+            assert (await load.find_lost(), load.unknown) == ([], 0)
+        async with connect(cluster.endpoints, tls=client, timeout=HUNG_SECONDS) as db:
+            for task in range(len(load.least)):  # the next load counts from zero
+                await db.delete(f"count/{task}")
+
+    with pytest.raises(Refused, match="requires TLS"):
+        Connection(cluster.nodes["n1"].client_address, timeout=HUNG_SECONDS)
