@@ -92,10 +92,6 @@ def term_of(cluster) -> int:
 def alone(cluster_of):
     """A cluster of one node that requires TLS, the node, and its authority. It leads throughout."""
     cluster = cluster_of(count=1, tls=True, http=True)
-    cluster.nodes["n1"].environment |= {
-        "AEGIS_RAFT__ELECTION_TIMEOUT_MIN": "20000",
-        "AEGIS_RAFT__ELECTION_TIMEOUT_MAX": "40000",
-    }
     cluster.start()
     cluster.wait_caught_up()
     return cluster, cluster.nodes["n1"], Certificates(cluster.directory / "certs")

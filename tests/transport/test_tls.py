@@ -55,7 +55,7 @@ async def port_with(sandbox, tls, node="n1", **options):
 async def link(sandbox, caller, called, *, certified_as="n2"):
     """Return the transports of n1 and n2, of which the first dials the second."""
     second = await sandbox.peers_port(
-        {"n1": ""}, own=sandbox.own("n2"), credentials=load_credentials(called, certified_as)
+        {}, own=sandbox.own("n2"), credentials=load_credentials(called, certified_as)
     )
     return await sandbox.peers_port({"n2": second.address}, credentials=load_credentials(caller, "n1")), second
 

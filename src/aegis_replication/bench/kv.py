@@ -182,7 +182,8 @@ def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) 
         while generator.poll() is None:
             samples.append((time.monotonic(), {name: node.cpu_seconds() for name, node in cluster.nodes.items()}))
             time.sleep(0.05)
-    output = generator.stdout.read()
+    with generator.stdout:
+        output = generator.stdout.read()
     if generator.wait() != 0:
         raise AegisError("the load generator failed; its message is above")
     load = msgspec.msgpack.decode(output, type=LoadResult)

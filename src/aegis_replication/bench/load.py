@@ -244,7 +244,7 @@ class Load:
     def _receive(self, link: _Link) -> None:
         """Take the replies that have come."""
         try:
-            client, data = link.client, link.socket.recv(1 << 18)
+            client, data = link.client, link.socket.recv(1 << 16)  # malloc maps a larger buffer anew each time
         except ssl.SSLWantReadError:  # only a part of a record has come
             return
         if not data:
