@@ -54,9 +54,7 @@ async def port_with(sandbox, tls, node="n1", **options):
 
 async def link(sandbox, caller, called, *, certified_as="n2"):
     """Return the transports of n1 and n2, of which the first dials the second."""
-    second = await sandbox.peers_port(
-        {}, own=sandbox.own("n2"), credentials=load_credentials(called, certified_as)
-    )
+    second = await sandbox.peers_port({}, own=sandbox.own("n2"), credentials=load_credentials(called, certified_as))
     return await sandbox.peers_port({"n2": second.address}, credentials=load_credentials(caller, "n1")), second
 
 
@@ -226,7 +224,7 @@ async def test_unfinished_handshakes_give_way_to_a_client(sandbox, certs, dial, 
 async def test_a_burst_of_handshakes_is_spread_over_turns(certs):
     acceptor, steps, seen = tls_layer.with_tls(asyncio.Protocol, Credentials(certs.none()), print), [], []
 
-    for _ in range(10):
+    for _ in range(5):
         layer = acceptor()
         layer.take_step = lambda: steps.append(1)
         layer.data_received(BEGUN)
@@ -234,4 +232,4 @@ async def test_a_burst_of_handshakes_is_spread_over_turns(certs):
         await asyncio.sleep(0)
         seen.append(len(steps))
 
-    assert seen == [4, 8, 10]
+    assert seen == [2, 4, 5]

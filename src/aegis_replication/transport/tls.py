@@ -217,6 +217,8 @@ class Credentials:
         context.set_alpn_protocols(["http/1.1", "h2"] if is_server else ["h2"])
         if is_server:
             context.num_tickets = 0  # a resumed session would not show its certificate again
+        elif ssl.OPENSSL_VERSION_INFO < (3, 5):  # later ones offer post-quantum key exchange, which this would turn off
+            context.set_ecdh_curve("prime256v1")  # the default, X25519, cost a node four times as much with OpenSSL 3.0
         try:
             context.load_verify_locations(self._ca)
         except OSError:

@@ -19,7 +19,7 @@ from aegis_replication.transport.tls import Certified, Credentials, node_mismatc
 
 HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is over
 HANDSHAKES_MAX: Final = 1024  # unfinished on one port; the oldest gives way
-STEPS_PER_TURN: Final = 4  # of one port's handshakes; each computes for about half a millisecond
+STEPS_PER_TURN: Final = 2  # of one port's handshakes; each computes for up to a few milliseconds
 
 _RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
 _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
@@ -203,16 +203,17 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
         """Encrypt `data` and send it at once. It is dropped if the connection is closing."""
         if self._socket.is_closing():
             return
-        parts = []
-        try:
+        if len(data) > _SLICE_BYTES:
             for start in range(0, len(data), _SLICE_BYTES):
-                self._tls.write(data[start : start + _SLICE_BYTES])
-                parts.append(self._outgoing.read())
+                self.write(memoryview(data)[start : start + _SLICE_BYTES])
+            return
+        try:
+            self._tls.write(data)
         except ssl.SSLError as error:
             self.failure = explain_failure(error)
             self._socket.abort()
         else:
-            self._socket.write(b"".join(parts))
+            self._socket.write(self._outgoing.read())
 
     def close(self) -> None:
         """Send what waits and TLS's closing alert, then close. The other side's alert isn't awaited."""
