@@ -1,4 +1,4 @@
-"""Does every test exist that tests/known-bugs.md names beside a bug of others?"""
+"""Every test that tests/known-bugs.md and tests/security-checklist.md name exists."""
 
 import ast
 import re
@@ -50,3 +50,11 @@ def test_a_name_that_is_gone_is_noticed() -> None:
     assert not exists("house/test_table_of_known_bugs::test_that_never_was")
     assert not exists("house/test_that_never_was::test_x")
     assert not exists("scenarios/that_never_was")
+
+
+def test_every_point_of_the_security_checklist_names_tests_that_exist() -> None:
+    points = re.findall(r"^\| \d+\..*", (TESTS / "security-checklist.md").read_text(encoding="utf-8"), re.MULTILINE)
+    named = [re.findall(r"`(.+?)`", point) for point in points]
+
+    assert [bool(names) for names in named] == [True] * 12
+    assert [name for names in named for name in names if not exists(name)] == []
