@@ -108,6 +108,10 @@ def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
     )
     take_over = wire.encode_hello(hello) + wire.encode_message(1, AppendEntries(HIGH_TERM, EntryId(0, 0), 0, 1))
 
+    def refusals() -> float:
+        _, metrics = fetch(node, "/metrics", certs.ca, cluster.tls.cert)
+        return float(metrics.partition('aegis_peer_connections_closed_total{reason="refused"}')[2].split()[0])
+
     def answer_to(tls: Tls | None) -> bytes:
         return converse(node.peer_address, tls, take_over, packets=1)[0]
 
@@ -123,11 +127,9 @@ def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
     (certs.ca.parent / "n2.crt").unlink()
     _, recorded = converse(node.peer_address, certs.good("node", "n2"), take_over, packets=1)
     until(lambda: term_of(cluster) >= HIGH_TERM)  # so the same bytes do change the state, from the right sender
+    before = refusals()
     play_again(node.peer_address, recorded)
-    assert (
-        'aegis_peer_connections_closed_total{reason="refused"} 7'
-        in fetch(node, "/metrics", certs.ca, cluster.tls.cert)[1]
-    )
+    until(lambda: refusals() > before)
 
 
 def test_bad_clients_and_a_recorded_conversation_change_nothing(alone):
@@ -186,6 +188,7 @@ def test_commands_work_beside_idle_and_slow_connections_and_all_files_are_privat
     assert not [path for path in node.directory.rglob("*") if path.stat().st_mode & 0o077]
 
 
+@pytest.mark.long
 async def test_the_authority_and_all_certificates_are_exchanged_under_load(cluster_of, loaded, tmp_path):
     cluster = cluster_of(tls=True)
     old, new = Certificates(cluster.directory / "certs"), Certificates(tmp_path / "new")

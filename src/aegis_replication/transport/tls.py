@@ -99,13 +99,10 @@ def ssl_reason(error: ssl.SSLError) -> str:
 
 
 class Loaded:
-    """The files of one moment, checked, and the contexts made of them."""
+    """The contexts that were made of the files at one moment."""
 
-    __slots__ = ("ca_pem", "cert_pem", "dialing", "expiries", "for_clients", "for_peers", "key_pem")
+    __slots__ = ("dialing", "expiries", "for_clients", "for_peers")
 
-    ca_pem: bytes
-    cert_pem: bytes  # empty for a client without a certificate, as is the key
-    key_pem: bytes
     dialing: ssl.SSLContext
     # Only a node has these:
     for_peers: ssl.SSLContext  # demands a certificate
@@ -193,10 +190,11 @@ class Credentials:
 
     def _load(self) -> Loaded:
         """Read and check the files. Raises ConfigError when they can't be used."""
+        if self.tls.cert:  # OpenSSL reads the files itself, but its errors don't say what is wrong with which
+            read_pem(self._cert, "cert")
+            read_pem(self._key, "key")
+        read_pem(self._ca, "ca")
         loaded = Loaded()
-        loaded.cert_pem = read_pem(self._cert, "cert") if self.tls.cert else b""
-        loaded.key_pem = read_pem(self._key, "key") if self.tls.cert else b""
-        loaded.ca_pem = read_pem(self._ca, "ca")
         loaded.dialing = self._make_context(ssl.CERT_REQUIRED, is_server=False)
         if self.node:
             loaded.for_peers = self._make_context(ssl.CERT_REQUIRED, is_server=True)

@@ -224,41 +224,53 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
         self._socket.close()
 
     def abort(self) -> None:
+        """Close at once."""
         self._socket.abort()
 
     def set_protocol(self, protocol: Any) -> None:
+        """Hand the connection to another protocol."""
         self.protocol = protocol
 
     def is_closing(self) -> bool:
+        """Return whether the socket is closing or closed."""
         return self._socket.is_closing()
 
     def can_write_eof(self) -> bool:
+        """Return False: this layer closes both directions together."""
         return False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return what the handshake has shown, or a fact of the socket."""
         if name in ("certified", "is_encrypted"):
             return getattr(self, name)
         return self._socket.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:
+        """Return how many bytes wait for the socket."""
         return self._socket.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the socket's limits for waiting bytes."""
         self._socket.set_write_buffer_limits(high, low)
 
     def pause_reading(self) -> None:
+        """Read nothing from the socket for now."""
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
+        """Read from the socket again."""
         self._socket.resume_reading()
 
     def pause_writing(self) -> None:
+        """Tell the protocol that the socket is full."""
         self.protocol.pause_writing()
 
     def resume_writing(self) -> None:
+        """Tell the protocol that the socket takes more."""
         self.protocol.resume_writing()
 
     def eof_received(self) -> bool | None:
+        """Tell the protocol that the other side sends nothing more."""
         return self.protocol.eof_received()
 
 
