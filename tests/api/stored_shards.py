@@ -2,11 +2,13 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
+from aegis_replication.engine.shards import splits
 from aegis_replication.offline import restoring
 from aegis_replication.storage import flush
 from aegis_replication.storage.directory import DirectoryStorage
@@ -32,6 +34,11 @@ async def contents(db):
 
 async def at_rest(db):
     return await Cluster(db).wait_at_rest(timeout=120.0)
+
+
+def unnoted_splits():
+    """Return a block in which the catalog learns of no split."""
+    return patch.object(splits, "note_splits", lambda catalog, survey: catalog)
 
 
 @asynccontextmanager

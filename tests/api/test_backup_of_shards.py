@@ -5,7 +5,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started  # noqa: F401
+from stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started, unnoted_splits  # noqa: F401
 from test_cluster_shards import _nodes_in_virtual_time  # noqa: F401
 from virtual_time import run
 
@@ -121,6 +121,29 @@ def test_a_bank_that_is_backed_up_amid_transfers_keeps_its_sum_and_no_lock(tmp_p
             assert sum(map(int, (await contents(db)).values())) == 0
             await asyncio.sleep(3.0)
             assert not (await db.unsettled_transactions()).transactions
+
+    run(main())
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+def test_a_backup_waits_for_a_split_that_the_catalog_has_not_noted(tmp_path, strategy):
+    async def main():
+        async with aegis.LocalCluster(1, shards=aegis.Sharding(strategy, 1, 1), seed=1) as cluster:
+            await fill(db := cluster.client())
+            with unnoted_splits():
+                await Cluster(db).split(2, wait=False)
+                await asyncio.sleep(1.0)
+                with pytest.raises(Unavailable, match="shard 2 is splitting"):
+                    await db.backup(tmp_path / "b")
+            assert (await db.backup(tmp_path / "b")).shards == 2
+
+        await restore(tmp_path / "b", tmp_path, "r1", "r2")
+
+        async with started(tmp_path, "r1", "r2") as db:
+            await at_rest(db)
+            await Cluster(db).split(2)
+            assert await db.count() == len(KEYS)
+            assert await contents(db) == KEYS
 
     run(main())
 

@@ -3,15 +3,17 @@
 import asyncio
 import shutil
 from itertools import count
+from unittest.mock import patch
 
 import pytest
-from stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started  # noqa: F401
+from stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started, unnoted_splits  # noqa: F401
 from test_cluster_shards import _nodes_in_virtual_time  # noqa: F401
 from virtual_time import run
 
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication.cli import endings
 from aegis_replication.client.settlements import Settlements
+from aegis_replication.cluster import Cluster
 from aegis_replication.engine.replica import Replica
 from aegis_replication.errors import DiskFailed
 from aegis_replication.offline import recovering_shards
@@ -44,6 +46,16 @@ def recover(aegis, *words):
     return aegis("cluster", "recover", *words, "--unsafe", "--yes", "-o", "json")
 
 
+def deaf(*replicas):
+    """Return a block in which these replicas, each a node and a group, get no messages."""
+
+    def unless_deaf(replica, *arguments, on_message=Replica.on_message):
+        if (replica.node, replica.group) not in replicas:
+            on_message(replica, *arguments)
+
+    return patch.object(Replica, "on_message", unless_deaf)
+
+
 def files_in(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
@@ -59,16 +71,11 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
 
 
 def test_each_shard_goes_on_from_its_own_best_survivor(aegis, tmp_path):
-    def unless_deaf(replica, *arguments, on_message=Replica.on_message):
-        if (replica.node, replica.group) not in (("n1", 3), ("n3", 2)):
-            on_message(replica, *arguments)
-
     async def write_past_the_deaf():
         sharding = Sharding(shard_count=2, replication_factor=4)
         async with LocalCluster(4, shards=sharding, directory=tmp_path, seed=1) as cluster:
             await at_rest(db := cluster.client())
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(Replica, "on_message", unless_deaf)
+            with deaf(("n1", 3), ("n3", 2)):
                 await fill(db)
                 await cluster.close()
 
@@ -78,6 +85,25 @@ def test_each_shard_goes_on_from_its_own_best_survivor(aegis, tmp_path):
 
     assert [row["best"] for row in ran.json["groups"][1:]] == ["n1", "n3"]
     assert run(read_and_write(tmp_path, "n1", "n3")) == KEYS
+
+
+@pytest.mark.parametrize("lagging", ["shard", "catalog"])
+def test_a_survivor_that_has_seen_half_of_a_split_keeps_all_keys(aegis, tmp_path, lagging):
+    async def split():
+        async with LocalCluster(3, shards=1, directory=tmp_path, seed=1) as cluster:
+            await fill(db := cluster.client())
+            await at_rest(db)
+            with deaf(("n3", 2), ("n3", 3)) if lagging == "shard" else unnoted_splits():
+                await Cluster(db).split(2, wait=False)
+                await asyncio.sleep(2.0)
+                await cluster.close()
+
+    run(split())
+
+    groups = recover(aegis, "n3").json["groups"]
+
+    assert len(groups) == (3 if lagging == "shard" else 2)
+    assert run(read_and_write(tmp_path, "n3")) == KEYS
 
 
 def test_recovery_names_what_no_survivor_holds(aegis, tmp_path):

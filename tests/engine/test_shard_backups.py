@@ -8,6 +8,7 @@ from sharded_engines import SHARD, ShardedEngines, put_body
 
 from aegis_replication import wire
 from aegis_replication.engine.shards import backups
+from aegis_replication.management import SplitShard
 from aegis_replication.shard.backups import PAUSE_MS, Find, Pause, Read, Release, Resume
 
 
@@ -51,11 +52,13 @@ def test_a_leader_that_is_cut_off_confirms_no_backup(paused):
     assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 has changed its leader")
 
 
-def test_a_frozen_state_outlives_writes_and_its_replica(paused, monkeypatch):
+def test_a_frozen_state_outlives_writes_a_split_and_its_replica(paused, monkeypatch):
     monkeypatch.setattr(backups, "CHUNK_BYTES", 5)
     pieces = list(paused.engines["n1"].replicas[SHARD].machine.freeze())
     ask(paused, Resume(1))
     paused.put(b"key", b"after")
+    paused.manage(SplitShard(SHARD, generation=1, at=b"key"))
+    paused.rest()
     paused.move("n1", "n4")
 
     state, checksums = b"", []
@@ -63,6 +66,7 @@ def test_a_frozen_state_outlives_writes_and_its_replica(paused, monkeypatch):
         state += chunk[0]
         checksums.append(chunk[1])
 
+    assert paused.shard_of(b"key") != SHARD
     assert "n1" not in paused.holders()
     assert state == b"".join(pieces)
     assert list(filter(None, checksums)) == [crc32(piece) for piece in pieces]

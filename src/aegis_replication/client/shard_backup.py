@@ -13,7 +13,7 @@ from aegis_replication import __version__, wire
 from aegis_replication.client.exchange import ASK_SECONDS, Exchange
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.errors import UNDECODABLE, AegisError, DeadlineExceeded, ProtocolError, Unavailable
-from aegis_replication.ids import CATALOG_GROUP
+from aegis_replication.ids import CATALOG_GROUP, GroupId
 from aegis_replication.shard.backups import (
     KEPT_MS,
     PAUSE_MS,
@@ -55,6 +55,7 @@ class ShardBackup:
         # Of the present attempt: its number, the addresses of the nodes that were asked to pause, and their parts.
         self._number = 0
         self._parts: dict[str, list[Part]] = {}
+        self._shards: set[GroupId] = set()  # that any node has named
         self._pause_ms = PAUSE_MS
         self._remind_at = 0.0
 
@@ -62,13 +63,14 @@ class ShardBackup:
         """Write the file, and return its head. Raises Unavailable if the leaders can't be paused together."""
         give_up_at = self._loop.time() + self._seconds
         while True:
-            head = None
+            head, shards = None, len(self._shards)
             try:
                 head = await self._freeze()
                 await self._copy(head)
                 break
             except _PASSING as error:
-                if head is not None:  # a node was lost during the copy, however long that has taken
+                # A node that was lost during a long copy, or one split after another, doesn't use up the time.
+                if head is not None or 0 < shards < len(self._shards):
                     give_up_at = self._loop.time() + self._seconds
                 elif self._loop.time() >= give_up_at or self._exchange.is_closed:
                     raise Unavailable(
@@ -84,6 +86,7 @@ class ShardBackup:
         """Have all groups frozen as of one moment, and return the head of the file."""
         self._number, self._parts = SystemRandom().getrandbits(63), {}
         found = await self._ask_all(self._routes.all_addresses(), Find(self._number), Leading)
+        self._shards.update(*(each.shards for each in found.values()))
         leaders = choose_leaders(found)
         self._parts = {address: [] for address in leaders}
         pause_ms, began = self._pause_ms, self._loop.time()

@@ -134,6 +134,7 @@ class Commands:
         """Append a command of this leader's own. No other is proposed until it is applied."""
         payload, stamp = self._machine.join([command]), self._stamp(now_ms, wall_ms)
         self.held_until = self._raft.propose(Kind.COMMANDS, payload, count=1, stamp=stamp).index
+        self.proposals.proposed += 1
 
     def _stamp(self, now_ms: float, wall_ms: int) -> int:
         """Return the stamp of a new entry: milliseconds above a counter of 16 bits (`Entry.stamp`)."""

@@ -134,14 +134,14 @@ def _rewrite(
     for node, storage in storages.items():
         with storage_errors(storage.path):
             write_identity(RealFiles(), storage.path, storage.identity.renewed(new.incarnations[node]))
-    for shard in survivors.catalog.shards:
-        holders = survivors.holders(shard.id) or survivors.directories
+    for shard in survivors.states.shards.values():
+        holders = survivors.holders(survivors.source(shard.id)) or survivors.directories
         voters = tuple(each.identity.node for each in holders[: survivors.catalog.sharding.replication_factor])
         meta = new.add_shard(replace(shard, voters=voters), _next_meta(survivors, shard.id))
-        machine = survivors.state(shard.id)
+        machine = survivors.states.state(shard)
         for node in voters:
             _replace_group(storages[node], shard.id, meta, machine.freeze(), new.origin)
-    meta, machine = _next_meta(survivors, CATALOG_GROUP), survivors.state(CATALOG_GROUP)
+    meta, machine = _next_meta(survivors, CATALOG_GROUP), survivors.replay(CATALOG_GROUP)
     meta, pieces = new.catalog(machine, meta, note, survivors.members.addresses)
     for storage in storages.values():
         _replace_group(storage, CATALOG_GROUP, meta, pieces, new.origin)

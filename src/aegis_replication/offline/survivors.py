@@ -10,8 +10,8 @@ from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING, EntryId, Kind, RecoveredGroup, check_format
 from aegis_replication.offline.recovering import configuration_of, last_entry
+from aegis_replication.offline.shard_states import ShardStates
 from aegis_replication.state_machine.catalog import catalog_machine, catalog_of, shard_machine
-from aegis_replication.state_machine.commands import Stats, encode_query
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.inspection import Inspection
@@ -71,9 +71,10 @@ class Survivors:
         _check_together(directories)
         self.directories = directories
         self.members = self.configuration(CATALOG_GROUP)
-        self.catalog = catalog_of(self.state(CATALOG_GROUP))
+        self.catalog = catalog_of(self.replay(CATALOG_GROUP))
         if not self.catalog.revision:
             raise ChangeRefused("none of these nodes knows any shard: name other survivors, or begin a new cluster")
+        self.states = ShardStates(self.catalog, filter(self.holders, self.catalog.placements), self.replay)
 
     def holders(self, group: GroupId) -> list[Directory]:
         """Return the directories that hold something of `group`, the one with the newest log first (§5.4.1)."""
@@ -88,7 +89,7 @@ class Survivors:
             return configuration
         return Configuration()
 
-    def state(self, group: GroupId) -> SessionMachine:
+    def replay(self, group: GroupId) -> SessionMachine:
         """Return a machine that has applied the whole best log of `group`, committed or not."""
         machine = catalog_machine() if group == CATALOG_GROUP else shard_machine()
         for best in self.holders(group)[:1]:
@@ -101,25 +102,32 @@ class Survivors:
                     machine.apply(entry)
         return machine
 
+    def source(self, group: GroupId) -> GroupId:
+        """Return the group whose copies hold the keys of `group`: itself, or a shard from which it was split off."""
+        return self.states.sources.get(group, group)
+
     def survey(self) -> list[GroupSurvival]:
-        """Return what is left of the catalog and of each shard. Reads all best copies."""
+        """Return what is left of the catalog and of each shard."""
         return [self._survival(group) for group in (CATALOG_GROUP, *sorted(self.catalog.placements))]
 
     def _survival(self, group: GroupId) -> GroupSurvival:
         """Return what is left of one group."""
-        holders, placement = self.holders(group), self.catalog.placements.get(group)
+        source = self.source(group)
+        holders, placement = self.holders(source), self.catalog.placements.get(group)
         if not holders:
             return GroupSurvival(group, "missing", lost=placement.holders if placement else ())
-        members, last = self.configuration(group), holders[0].last(group)
+        members, last = self.configuration(source), holders[0].last(source)
         names = tuple(each.identity.node for each in holders)
         known = {each.identity.node for each in holders if each.is_known_to(members)} & self.members.members
         halves = [half for half in (members.voters, members.outgoing) if half]
         is_complete = (
             all(2 * len(known.intersection(half)) > len(half) for half in halves)
+            and source == group
+            and group not in self.states.misfits
             and (placement is None or last >= placement.committed)
             and not any(each.is_half_recovered for each in self.directories)  # then the old voters are forgotten
         )
-        keys = self.state(group).query(encode_query(Stats())).keys if placement else 0
+        keys = self.states.keys.get(group, 0)
         lost = tuple(sorted({*members.voters, *members.outgoing}.difference(names)))
         return GroupSurvival(group, "complete" if is_complete else "unsure", names[0], *last, keys, names, lost)
 

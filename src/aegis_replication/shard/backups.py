@@ -9,10 +9,9 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidBoundary, Unavailable
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, Unavailable
 from aegis_replication.ids import CATALOG_GROUP, GroupId, Term
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.shard.map import Shard, ShardMap
 
 PAUSE_MS: Final = 500
 PAUSE_MS_MAX: Final = 4_000
@@ -70,7 +69,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     group: GroupId
     meta: SnapshotMeta
     size_bytes: int  # an estimate
-    shard: Shard | None  # the range that the state holds; None for the catalog
+    generations: dict[GroupId, int]  # of a shard: its own, which says what range it holds; of the catalog: all
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
@@ -101,8 +100,10 @@ def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, .
 
 
 def check_coverage(parts: Iterable[Part]) -> None:
-    """Raise Unavailable unless the parts hold each key exactly once."""
-    try:
-        ShardMap("range", [part.shard for part in parts if part.shard is not None])
-    except InvalidBoundary:
-        raise Unavailable("the shards are being founded or split") from None
+    """Raise Unavailable unless the shards are those of the frozen catalog, and so hold each key exactly once."""
+    generations = {part.group: part.generations for part in parts}
+    named = generations.pop(CATALOG_GROUP)
+    if not named:
+        raise Unavailable("the cluster has no shards yet")
+    if differing := named.items() ^ {(shard, own[shard]) for shard, own in generations.items()}:
+        raise Unavailable(f"shard {min(differing)[0]} is splitting")

@@ -29,7 +29,8 @@ from aegis_replication.shard.backups import (
     Resume,
     decode_backup_request,
 )
-from aegis_replication.shard.catalog import Catalog
+from aegis_replication.state_machine.catalog import catalog_of
+from aegis_replication.state_machine.splitting import shard_state_of
 
 BACKUPS_MAX: Final = 4
 """How many backups a node serves at a time. Each keeps the values in memory that are overwritten before it is read."""
@@ -148,7 +149,7 @@ class ShardBackups:
         for group in groups:
             self._check_leader(group)
             if group.part is None and group.is_round_over and not group.replica.commands.unapplied:
-                group.freeze(self._saved.catalog)
+                group.freeze()
         if all(group.part is not None and group.is_round_over for group in groups):
             result: Any = None if backup.is_resumed else [group.part for group in groups]
             reply_results([caller], [result], replies)
@@ -196,11 +197,14 @@ class FrozenGroup:
         if self.replica.proposals.proposed != self._proposed:
             raise Unavailable(f"group {self.replica.group} went on before all leaders had paused")
 
-    def freeze(self, catalog: Catalog) -> None:
+    def freeze(self) -> None:
         """Freeze the state as it is now."""
         replica = self.replica
-        shard = None if replica.group == CATALOG_GROUP else catalog.placements[replica.group].shard
-        self.part = Part(replica.group, replica.raft.snapshot_meta(), replica.size_bytes, shard)
+        if replica.group == CATALOG_GROUP:
+            generations = {shard.id: shard.generation for shard in catalog_of(replica.machine).shards}
+        else:
+            generations = {replica.group: shard_state_of(replica.machine).generation}
+        self.part = Part(replica.group, replica.raft.snapshot_meta(), replica.size_bytes, generations)
         self._chunks = _chunks(replica.machine.freeze())
 
     def read(self, offset: int) -> Chunk:
