@@ -328,8 +328,8 @@ def credentials(authority: Authority, role: Any, name: str, **settings: Any) -> 
 
 async def test_a_stream_has_the_certificate_of_its_connection(sandbox: Any, authority: Authority) -> None:
     port = await sandbox.clients_port(credentials=credentials(authority, "node", "n1"))
-    bob = credentials(authority, "client", "bob").current()
-    shown = grpc.ssl_channel_credentials(bob.ca_pem, bob.key_pem, bob.cert_pem)
+    bob = authority.issue("client", "bob")
+    shown = grpc.ssl_channel_credentials(*(path.read_bytes() for path in (authority.own.cert, bob.key, bob.cert)))
 
     own = await connect(port.address, credentials=credentials(authority, "client", "alice"))
     async with grpc.aio.secure_channel(port.address, shown, DIRECT) as channel:
