@@ -41,6 +41,7 @@ TWINS = {
     "BackupClient": "aegis_replication.sync.operations",
     "Client": "aegis_replication.sync.client",
     "MachineProxy": "aegis_replication.sync.machines",
+    "ObjectHandle": "aegis_replication.sync.objects",
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",
 }

@@ -63,6 +63,8 @@ _HOMES = {
     "Overloaded": "errors",
     "Conflict": "errors",
     "NotEverywhere": "errors",
+    "NodeBehind": "errors",
+    "WrongObjectType": "errors",
     "Unavailable": "errors",
     "OutcomeUnknown": "errors",
     "DeadlineExceeded": "errors",

@@ -38,6 +38,7 @@ from aegis_replication.errors import InvalidArgument as InvalidArgument
 from aegis_replication.errors import InvalidCommand as InvalidCommand
 from aegis_replication.errors import LevelNotSupported as LevelNotSupported
 from aegis_replication.errors import LimitExceeded as LimitExceeded
+from aegis_replication.errors import NodeBehind as NodeBehind
 from aegis_replication.errors import NodeFailed as NodeFailed
 from aegis_replication.errors import NotAnInteger as NotAnInteger
 from aegis_replication.errors import NotEverywhere as NotEverywhere
@@ -49,6 +50,7 @@ from aegis_replication.errors import Retryable as Retryable
 from aegis_replication.errors import StorageError as StorageError
 from aegis_replication.errors import Unauthenticated as Unauthenticated
 from aegis_replication.errors import Unavailable as Unavailable
+from aegis_replication.errors import WrongObjectType as WrongObjectType
 from aegis_replication.hash import HashRing as HashRing
 from aegis_replication.hash import JumpHash as JumpHash
 from aegis_replication.hash import RendezvousHash as RendezvousHash

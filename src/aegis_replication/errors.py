@@ -78,6 +78,10 @@ class LevelNotSupported(InvalidArgument):
     """This call can't have this consistency level. The message says which levels it can have."""
 
 
+class WrongObjectType(InvalidArgument):
+    """The name belongs to an object of another type, which the message names. Nothing was changed."""
+
+
 class TransactionEnded(InvalidArgument):
     """A transaction was used after its commit or rollback. Begin another one."""
 
@@ -146,6 +150,10 @@ class ChangePending(Retryable):
 
 class Unavailable(Retryable):
     """No node could be reached, or none leads, until the call timed out. The call had no effect."""
+
+
+class NodeBehind(Unavailable):
+    """The node lacks changes of an object that this client has seen or made elsewhere. The call had no effect."""
 
 
 # --- refused changes of members -------------------------------------------------------------------------------------
@@ -225,6 +233,18 @@ class NotEverywhere(AegisError):
             text = f"done by a majority, and not shown by every voter yet: {who} ({why}): it reaches them by itself"
         super().__init__(f"{what}: {text}")
         self.what, self.missing, self.why = what, missing, why
+
+
+class NotEnoughNodes(NotEverywhere):
+    """A call of an object reached fewer members in time than its level asks for. `missing` names the others.
+
+    A change is on the disk of one node at least, and reaches the others by itself. A read returned nothing.
+    """
+
+    def __init__(self, what: str, level: str, missing: tuple[str, ...], why: str, *, is_read: bool) -> None:
+        super().__init__(what, missing, why)
+        cure = "read with the level 'one' instead" if is_read else "the change stands, and reaches them by itself"
+        self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {cure}",)
 
 
 class DeadlineExceeded(AegisError, TimeoutError):

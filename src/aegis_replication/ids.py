@@ -21,6 +21,9 @@ DATA_GROUP: GroupId = 1
 FIRST_SHARD: GroupId = 2
 """The lowest id of a shard. Ids from 2**31 on are reserved for groups that belong to a single node."""
 
+OWN_GROUP: GroupId = 2**31
+"""The group in which each node logs its objects. Raft doesn't replicate it, and no engine has a replica of it."""
+
 Term: TypeAlias = int
 LogIndex: TypeAlias = int
 """The position of an entry in a group's log. The first entry is 1; 0 is "before everything"."""

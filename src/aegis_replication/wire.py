@@ -29,7 +29,7 @@ from aegis_replication.consensus.messages import (
     VoteReply,
 )
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
 from aegis_replication.shard.reports import Report, Settle
 
@@ -37,7 +37,14 @@ PROTOCOL_LOWEST: Final = 1
 PROTOCOL_SHARDED: Final = 2  # the lowest that nodes of a sharded cluster speak, so that older programs stop at once
 PROTOCOL_HIGHEST: Final = 2
 
-PeerMessage: TypeAlias = Message | Report | Settle
+
+class Gossip(msgspec.Struct, frozen=True, gc=False):
+    """A peer's message about objects. Only `engine.objects.gossip` reads its body."""
+
+    body: bytes
+
+
+PeerMessage: TypeAlias = Gossip | Message | Report | Settle
 
 MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
 LENGTH: Final = Layout("<I")
@@ -51,17 +58,21 @@ ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the o
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
 COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP, ROUTES, MANAGE = range(16, 25)
+OBJECT_KINDS: Final = (25, 26)
+OBJECT_UPDATE, OBJECT_QUERY = OBJECT_KINDS
 LOGIN, ACCESS, SHARD_BACKUP = range(27, 30)
 REQUEST_KINDS: Final = frozenset(
-    (COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS, SHARD_BACKUP)
+    (COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, *OBJECT_KINDS, LOGIN, ACCESS, SHARD_BACKUP)
 )
 """The requests that reach a node. Its ports answer a PING themselves."""
 
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
+GOSSIP: Final = 50
 HELLO: Final = 255
 
-FEATURES: Final = COMPARES_STATES | CHECKS_ACCESS
+SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
+FEATURES: Final = COMPARES_STATES | SERVES_OBJECTS | CHECKS_ACCESS
 """The bits that this program sets in `Hello.features`."""
 
 
@@ -244,6 +255,7 @@ def _encode_found(group: GroupId, message: EntryFound) -> bytes:
 
 
 _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
+    Gossip: lambda _, message: LENGTH.pack(1 + len(message.body)) + bytes([GOSSIP]) + message.body,
     RequestVote: _small_encoder(REQUEST_VOTE),
     VoteReply: _small_encoder(VOTE_REPLY),
     AppendEntries: _encode_append,
@@ -272,7 +284,7 @@ def is_bulk(message: PeerMessage) -> bool:
     """Return whether others may overtake this message on its way: so heartbeats, votes and replies overtake entries."""
     if type(message) is AppendEntries:
         return bool(message.entries)
-    return type(message) is InstallSnapshot or type(message) is EntryFound
+    return type(message) in (InstallSnapshot, EntryFound, Gossip)
 
 
 def _decode_append(body: bytes) -> tuple[GroupId, Message]:
@@ -331,7 +343,8 @@ def _small_decoder(message: Any) -> Callable[[bytes], tuple[GroupId, Message]]:
     return decode
 
 
-_DECODERS: dict[int, Callable[[bytes], tuple[GroupId, Message]]] = {
+_DECODERS: dict[int, Callable[[bytes], tuple[GroupId, PeerMessage]]] = {
+    GOSSIP: lambda body: (OWN_GROUP, Gossip(bytes(body))),
     REQUEST_VOTE: _small_decoder(RequestVote),
     VOTE_REPLY: _small_decoder(VoteReply),
     APPEND: _decode_append,
@@ -396,8 +409,10 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     MOVED,  # [the shard, if this node knows it]; the shard isn't here, or lags behind that generation: had no effect
     UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect
     DENIED,  # [text, how the user's sessions must begin or b""]; the user may not do this: had no effect
-) = range(16)
-OUTDATED: Final = 18  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
+    WRONG_TYPE,  # text; the name belongs to an object of another type: had no effect
+    BEHIND,  # text; the node lacks changes of the object that the client has seen: had no effect
+    OUTDATED,  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
+) = range(19)
 
 
 class Request(NamedTuple):

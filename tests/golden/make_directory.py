@@ -3,6 +3,7 @@
 python tests/golden/make_directory.py tests/golden/directory-1
 python tests/golden/make_directory.py tests/golden/directory-2
 python tests/golden/make_directory.py tests/golden/directory-3
+python tests/golden/make_directory.py tests/golden/directory-4
 python tests/golden/make_directory.py tests/golden/frames-2 2
 """
 
@@ -12,6 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from aegis_replication.ids import OWN_GROUP
 from aegis_replication.log import (
     FORMAT_LOWEST,
     Entry,
@@ -41,7 +43,7 @@ def main(path: Path, format: int = FORMAT_LOWEST) -> None:
     def entries(group: int, first: int, after: int, term: int) -> tuple[Entry, ...]:
         return frames(group, first, after, term, format)
 
-    is_sharded = path.name == "directory-3"
+    is_sharded = path.name in ("directory-3", "directory-4")
     storage = DirectoryStorage.open(path, SHARDED if is_sharded else IDENTITY, segment_bytes=SEGMENT_BYTES)
     storage.recover()
     storage.write([LogWrite(7, 1, HardState(4, "n3"), entries(7, 1, 3, 4))], durable=True)
@@ -59,6 +61,8 @@ def main(path: Path, format: int = FORMAT_LOWEST) -> None:
         )
         storage.write([LogWrite(group, 0, is_gone=True) for group in (3, 4)], durable=True)
         storage.write([LogWrite(4, 1, entries=entries(4, 1, 3, 2))], durable=True)
+    if path.name == "directory-4":  # the first write to the own group raises the format
+        storage.write([LogWrite(OWN_GROUP, 1, HardState(1), entries(OWN_GROUP, 1, 5, 1))], durable=True)
     storage.mark()
     if path.name == "directory-2":
         storage = renew(storage, path)

@@ -33,7 +33,8 @@ def test_a_golden_directory_opens_and_holds_what_it_held(golden: Path, tmp_path:
     data = tmp_path / "data"
     shutil.copytree(golden, data)
 
-    identity = {"directory-2": RENEWED, "directory-3": SHARDED}.get(golden.name, IDENTITY)
+    identities = {"directory-2": RENEWED, "directory-3": SHARDED, "directory-4": SHARDED.with_objects()}
+    identity = identities.get(golden.name, IDENTITY)
     storage = DirectoryStorage.open(data, identity)
     found = storage.recover()
 
@@ -60,7 +61,7 @@ def test_a_golden_directory_has_every_kind_of_record(golden: Path, tmp_path: Pat
         records = list(inspection.records())
         findings = inspection.verify()
 
-    later = {"gone"} if golden.name == "directory-3" else set()
+    later = {"gone"} if golden.name in ("directory-3", "directory-4") else set()
     assert {record.type for record in records} == {"frame", "hard_state", "base", "mark", "first", "end", *later}
     assert {record.kind for record in records} >= {"commands", "no_op", "configuration", "control"}
     assert any(record.carried for record in records)

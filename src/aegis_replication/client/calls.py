@@ -26,6 +26,7 @@ from aegis_replication.errors import (
     ProtocolError,
     Unauthenticated,
     Unavailable,
+    WrongObjectType,
 )
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.management import Describe
@@ -190,6 +191,7 @@ _REPEATED = frozenset(
         wire.DISK_FULL,
         wire.MOVED,
         wire.OUTDATED,
+        wire.BEHIND,
     )
 )
 
@@ -219,6 +221,7 @@ _ERRORS: dict[int, Callable[[Any], AegisError]] = {
     wire.FAILED: _failed,
     wire.UNAUTHENTICATED: lambda detail: Unauthenticated(str(detail)),
     wire.DENIED: _denied,
+    wire.WRONG_TYPE: lambda detail: WrongObjectType(str(detail)),
     wire.CHANGE_REFUSED: lambda detail: refusal(str(detail[0]), str(detail[1])),
     wire.LIMIT_EXCEEDED: _too_large,
     wire.NOT_AN_INTEGER: lambda detail: NotAnInteger(str(detail)),

@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from functools import cached_property
 from random import Random
 from types import TracebackType
-from typing import Any, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Self, TypeAlias  # noqa: TID251  # objects are imported at first use
 
 import msgspec
 
@@ -71,6 +72,11 @@ from aegis_replication.transport.client_connection import ClientConnection, OnLo
 from aegis_replication.transport.kinds import TransportKind, kind_of
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
+if TYPE_CHECKING:
+    from aegis_replication.client.object_calls import ObjectCalls
+    from aegis_replication.client.objects import ObjectHandle
+
+NamesAndTypes: TypeAlias = list[tuple[str, str]]
 Found: TypeAlias = list[KeyValue | None]
 
 
@@ -551,6 +557,43 @@ class Client(UsersClient, BackupClient):
                 "machine(), call() and query() need a replicated class, and a sharded cluster holds only keys and "
                 "values: use put() and get(), or run the class in a cluster without [sharding]"
             )
+
+    # --- objects ---
+
+    def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> "ObjectHandle":
+        """Return the object `name`, of a type of `aegis_replication.crdt`. Its first change makes it.
+
+            visits = db.crdt("visits", PNCounter)
+            await visits.increment()
+            print(await visits.value())
+
+        Any node changes and reads objects, also one that is cut off. The client stays with the first that answers.
+
+        * `consistency`: how many nodes take part in calls that name no level: "one", "quorum" or "all".
+        * `node`: the name of the only node to ask.
+        """
+        from aegis_replication.client.objects import ObjectHandle
+
+        return ObjectHandle(self._object_calls, name, kind, node=node, consistency=consistency, timeout=self.timeout)
+
+    async def crdts(
+        self, prefix: str = "", *, limit: int | None = None, node: str | None = None, timeout: float | None = None
+    ) -> NamesAndTypes:
+        """Return the name and the type's name of each object of one node whose name begins with `prefix`.
+
+        They are ordered by name; `limit` is how many are returned at most.
+        """
+        from aegis_replication.client.objects import list_objects
+
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return await list_objects(self._object_calls, prefix, limit, node, seconds)
+
+    @cached_property
+    def _object_calls(self) -> "ObjectCalls":
+        """The calls of this client about objects."""
+        from aegis_replication.client.object_calls import ObjectCalls
+
+        return ObjectCalls(self._exchange)
 
     # --- shards ---
 

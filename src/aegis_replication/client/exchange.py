@@ -79,14 +79,8 @@ class Exchange:
 
     # --- one call ---
 
-    def new_call(
-        self, sender: Sender | None, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False
-    ) -> Call:
-        """Return a call that ends within `timeout` seconds, whether it is sent or not.
-
-        Raises Unavailable when the client is closed, and Overloaded when too many calls wait. Calls that the client
-        makes by itself (`is_internal`) are not counted: without them the others could not go on.
-        """
+    def check_usable(self) -> asyncio.AbstractEventLoop:
+        """Return the running event loop. Raises an AegisError if the client can't be used, or not on this loop."""
         if self._refusal is not None:
             raise self._refusal()
         running = asyncio.get_running_loop()
@@ -97,6 +91,17 @@ class Exchange:
             raise InvalidArgument("this client was used on another event loop before: make one for each loop")
         if self.is_closed:
             raise Unavailable("this client is closed: make a new one")
+        return running
+
+    def new_call(
+        self, sender: Sender | None, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False
+    ) -> Call:
+        """Return a call that ends within `timeout` seconds, whether it is sent or not.
+
+        Raises Unavailable when the client is closed, and Overloaded when too many calls wait. Calls that the client
+        makes by itself (`is_internal`) are not counted: without them the others could not go on.
+        """
+        running = self.check_usable()
         if len(self.calls) >= CALLS_MAX and not is_internal:
             raise Overloaded(f"{CALLS_MAX:,} calls wait in this client already: send again later")
         now = running.time()
@@ -308,8 +313,13 @@ class Exchange:
                 link.asked_at = now
                 link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _SIGN_OF_LIFE, b""))
         elif now - link.asked_at >= LOST_SECONDS:
+            self.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
+
+    def drop(self, link: Link, reason: str) -> None:
+        """Give up the connection to a silent node, unless it has ended."""
+        if self.links.has(link):
             link.connection.close()
-            self._on_lost(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
+            self._on_lost(link, reason)
 
     # --- the end ---
 

@@ -109,6 +109,10 @@ class Replica(Kind):
         self._ship()
         return self._context.copy()
 
+    def end_rounds(self) -> None:
+        """Give what is counted from now on dots of its own, and free what earlier counts held for sharing theirs."""
+        self._ship()
+
     def has_seen(self, context: CausalContext) -> bool:
         """Would a client that has read `context` elsewhere still read its own writes here?"""
         return self._context.covers(self._by_new_names(context))

@@ -6,7 +6,7 @@ It finds the replica that an event is for, and knows what all groups of the node
 from collections.abc import Callable, Mapping
 from math import inf
 from random import Random
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251  # objects are imported at first use
 
 import msgspec
 
@@ -38,8 +38,11 @@ from aegis_replication.engine.snapshot_sending import Pace
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.engine.stamps import SteadyWallClock
 from aegis_replication.events import DiskFilled, DiskHasRoom
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication.shard.reports import Report, Settle
+
+if TYPE_CHECKING:
+    from aegis_replication.engine.objects.service import ObjectService
 
 _ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE, wire.SHARD_BACKUP)
 
@@ -63,6 +66,8 @@ class ReplicationEngine:
         "home",
         "node",
         "now_ms",
+        "objects",
+        "objects_seed",
         "origin",
         "recorder",
         "replicas",
@@ -92,6 +97,9 @@ class ReplicationEngine:
         self._own_introduction = next(iter(groups.values())).introduction
         # The peers and the introduction that the host was told last.
         self._told: tuple[dict[NodeId, str], Introduction] = ({}, Introduction())
+        # Made when the node first meets an object, from a seed that the host draws anew for each process.
+        self.objects: ObjectService | None = None
+        self.objects_seed = 0
         self.recorder = Recorder(remember)
         # How many events came for groups that this node doesn't have.
         self.strays = 0
@@ -135,13 +143,26 @@ class ReplicationEngine:
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(self.home.deadline_ms, self._others_due_ms)
+        return min(
+            self.home.deadline_ms, self._others_due_ms, inf if self.objects is None else self.objects.deadline_ms
+        )
+
+    def open_objects(self) -> "ObjectService":
+        """Return the part that serves objects. The first call imports and makes it."""
+        if self.objects is None:
+            from aegis_replication.engine.objects.service import ObjectService
+
+            self.objects = ObjectService(self.home, Random(self.objects_seed or self._random.getrandbits(128)))
+        return self.objects
 
     def handle(self, event: Event) -> None:
         """Take one event. `take_effects` returns what follows from it."""
         if self.recorder.limit:
             self.recorder.record(self.now_ms, event)
-        self._handlers[type(event)](event)
+        if getattr(event, "group", None) == OWN_GROUP:
+            self.open_objects().handle(event, self._effects)
+        else:
+            self._handlers[type(event)](event)
 
     def take_effects(self) -> Effects:
         """Return all that the host is to do now; empty if there is nothing."""
@@ -165,6 +186,8 @@ class ReplicationEngine:
                 has_new_members = True
             if has_new_members:
                 self._tell_peers(effects)
+        if self.objects is not None:
+            self.objects.collect(effects)
         return effects
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
@@ -207,7 +230,7 @@ class ReplicationEngine:
     @property
     def has_more(self) -> bool:
         """Whether there is work for another turn at once, although no event comes."""
-        return bool(self._dirty)
+        return bool(self._dirty) or (self.objects is not None and self.objects.has_more)
 
     def peer_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
         """Return why this node refuses `node`, by its data or by the members of its home group; None if it doesn't.
@@ -298,7 +321,7 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if not isinstance(event.message, (Report, Settle)) and (replica := self._replica(event.group)):
+        if not isinstance(event.message, (wire.Gossip, Report, Settle)) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:

@@ -215,6 +215,8 @@ class Replica:
                 self.access_changes.on_request(event.body, caller, self.now_ms, effects.replies)
             elif event.kind == wire.BACKUP:
                 self.backups.add(caller, effects.replies)
+            elif event.kind in wire.OBJECT_KINDS:
+                raise InvalidCommand(f"group {self.group} holds no objects: name the node's own group")
             else:
                 self.reads.add(event.kind, event.body, caller, effects)
         except InvalidArgument as error:

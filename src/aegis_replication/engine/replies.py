@@ -25,6 +25,10 @@ def reply_error(caller: Caller, status: int, detail: Any) -> Reply:
     return connection, wire.encode_reply(request, status, _encode(detail))
 
 
+reply_with = reply_error
+"""The same function, for callers whose status may be OK."""
+
+
 def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:
     """Reply that a request is malformed or too large."""
     if isinstance(error, LimitExceeded):

@@ -1,5 +1,6 @@
 """What a node starts from: the options given to it, and what each of its groups finds on the disk."""
 
+import secrets
 from collections.abc import Iterable, Mapping
 from functools import partial
 from random import Random
@@ -17,7 +18,7 @@ from aegis_replication.engine.shards.engine import ShardedEngine
 from aegis_replication.engine.shards.specs import ShardOptions
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.errors import ConfigError
-from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.node.clock import now_ms
 from aegis_replication.shard.catalog import Sharding
@@ -62,10 +63,18 @@ def make_engine(
     options.shards.check_values()
     make_machine = partial(shard_machine, options.shard_limits)
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
-    for shard in found.keys() - {CATALOG_GROUP}:
+    for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
     shards = ShardOptions(founding_settings(options.shards, storage.identity), options.shards.site, make_machine)
     return ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+
+
+def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[GroupId, RecoveredGroup]) -> None:
+    """Have the engine load the node's objects, if the disk holds any."""
+    # Not from the node's Random: a program that seeds that would write under one name in each of its runs.
+    engine.objects_seed = secrets.randbits(128)
+    if own := found.get(OWN_GROUP):
+        engine.open_objects().load(own, partial(storage.snapshots.pieces, OWN_GROUP))
 
 
 def founding_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:

@@ -40,6 +40,10 @@ def node_figures(node: Node) -> Iterator[Figure]:
         yield from _follower_figures(replica)
         if replica.waits is not None:
             yield from _transaction_figures(replica.waits, labels)
+    if node.engine.objects is not None:
+        status = node.engine.objects.status()
+        yield Figure("aegis_objects", status["count"])
+        yield Figure("aegis_object_changes", status["changes"])
     if overview := node.shard_overview():
         yield from _shard_figures(overview)
 

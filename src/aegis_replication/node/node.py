@@ -31,7 +31,7 @@ from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import LogWrite
 from aegis_replication.management import ShardOverview
 from aegis_replication.node.backup_work import BackupWork
-from aegis_replication.node.beginning import NodeOptions, close_machines, differing_peers, make_engine
+from aegis_replication.node.beginning import NodeOptions, close_machines, differing_peers, load_objects, make_engine
 from aegis_replication.node.catalog_news import STAYS_UNSHARDED, CatalogNews
 from aegis_replication.node.client_ports import PortHandler, reply_all
 from aegis_replication.node.clock import now_ms, now_seconds
@@ -145,6 +145,7 @@ class Node:
         for note in self.storage.notes:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
+        load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
             self._catalog_news = CatalogNews(self.engine, self.options.shards)
         elif self.options.shards.given:
@@ -193,6 +194,8 @@ class Node:
     @property
     def _is_loading(self) -> bool:
         """Whether any machine still loads its state."""
+        if self.engine.objects is not None and self.engine.objects.is_loading:
+            return True
         return any(replica.loading for replica in self.engine.replicas.values())
 
     async def stop(self) -> None:

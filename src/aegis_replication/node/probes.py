@@ -185,6 +185,7 @@ def node_status(
         "peer_address": options.introduction.peer_address,
         "refused_by": dict(refused_by),
         "consistency_level": options.consistency_level,
+        **({} if engine.objects is None else {"objects": engine.objects.status()}),
         **counts,
     }
 

@@ -48,6 +48,8 @@ def _histogram(name: str, about: str, *labels: str) -> Metric:
 METRICS: Final = (
     _gauge("build_info", "always 1; what runs is in the labels", "version", "python"),
     _gauge("node_ready", "1 while /readyz says 200"),
+    _gauge("objects", "CRDT objects on this node; absent until one is used"),
+    _gauge("object_changes", "changes that they hold; equal on nodes that are level"),
     _histogram("loop_lag", "by how much the event loop was late for the node's timers"),
     _counter("loop_turns", "turns of the node"),
     _gauge("raft_term", "the replica's term", "group"),

@@ -22,6 +22,16 @@ _OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw
 _KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
 
 
+class _ObjectRequest(msgspec.Struct, array_like=True):
+    """The beginning of every request about objects. The name in a listing is a prefix."""
+
+    tag: str
+    name: str
+
+
+_OBJECT_REQUEST: Final = msgspec.msgpack.Decoder(_ObjectRequest)
+
+
 class Objection(NamedTuple):
     """The reply that a request gets instead of being carried out."""
 
@@ -74,6 +84,10 @@ class Permissions:
                 if type(asked) is not Unsettled:  # its answer names locked keys
                     return _lacking_for_keys(rights, asked)
             return "" if rights.read.has(b"") else "read without a prefix"
+        if kind in wire.OBJECT_KINDS:
+            name = _OBJECT_REQUEST.decode(body).name.encode()
+            level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
+            return "" if allowed.has(name) else f"{level} on {_shown(name)}"
         if kind == wire.ACCESS:
             change = decode_access(body).change
             if isinstance(change, GrantRole | RevokeRole) and (prefix := change.role.prefix):

@@ -10,7 +10,7 @@ from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import EntryId, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.flush_policy import FlushPolicy
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 """The newest format of data directories that this program knows. It opens all earlier ones, and refuses later ones.
 
 A directory has the lowest format that can hold its content, so that an earlier program can still be started on it.
@@ -18,10 +18,11 @@ A directory has the lowest format that can hold its content, so that an earlier 
 FORMAT_FIRST = 1
 FORMAT_RENEWED = 2  # adds `Identity.first_incarnation`
 FORMAT_SHARDED = 3  # of a sharded cluster, from its first byte: a catalog instead of group 1, and GONE records
+FORMAT_OBJECTS = 4  # from the node's first object on: adds its own group, and `Identity.was_sharded`
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Whose data directory this is. Only the recovery from a lost majority changes it."""
+    """Whose data directory this is. Only the recovery from a lost majority and the first object change it."""
 
     cluster: str
     node: NodeId
@@ -29,11 +30,16 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     format_version: int = FORMAT_FIRST
     joins: bool = False  # made to join a cluster: its node never begins one by itself
     first_incarnation: int = 0  # the incarnation before a recovery, which the log still carries; 0: there was none
+    was_sharded: bool = False  # the format was FORMAT_SHARDED before it rose
 
     @property
     def is_sharded(self) -> bool:
         """Whether the directory was made for a node of a sharded cluster."""
-        return self.format_version == FORMAT_SHARDED
+        return self.format_version == FORMAT_SHARDED or self.was_sharded
+
+    def with_objects(self) -> "Identity":
+        """Return the identity in the format that may hold objects. A program that would overlook them refuses it."""
+        return msgspec.structs.replace(self, format_version=FORMAT_OBJECTS, was_sharded=self.is_sharded)
 
     @property
     def log_incarnation(self) -> int:

@@ -1,6 +1,7 @@
 """A node's data directory: its identity, a lock, the log and the snapshots. docs/data-files.md shows its files."""
 
 import contextlib
+import errno
 import logging
 import os
 import secrets
@@ -21,9 +22,9 @@ from aegis_replication.errors import (
     WrongIdentity,
     cure_of,
 )
-from aegis_replication.ids import CATALOG_GROUP, FIRST_SHARD, GroupId
+from aegis_replication.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
-from aegis_replication.storage.base import FORMAT_VERSION, Identity, StorageStats
+from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.recycling import Recycler
@@ -134,7 +135,22 @@ class DirectoryStorage:
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Append all `writes` to the log, and flush it if `durable`. Raises what `Wal.write` raises."""
+        for write in writes:
+            if write.group == OWN_GROUP and self.identity.format_version < FORMAT_OBJECTS:
+                self._raise_format()
         self._wal.write(writes, durable=durable)
+
+    def _raise_format(self) -> None:
+        """Make it durable that the directory may hold objects. Raises DiskFull or DiskFailed."""
+        identity = self.identity.with_objects()
+        with self._wal.using_disk("raise the directory's format"):
+            try:
+                write_identity(self._files, self.path, identity)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                raise DiskFull(f"{self.path}: no room to raise its format: {cure_of(error)}") from error
+        self.identity = identity
 
     @property
     def room_bytes(self) -> int | None:
@@ -350,6 +366,7 @@ def write_identity(files: Files, root: str, identity: Identity) -> None:
             "cluster": identity.cluster,
             "node": identity.node,
             "incarnation": f"{identity.incarnation:016x}",
+            **({"sharded": True} if identity.was_sharded else {}),
             **({"joins": True} if identity.joins else {}),
             **({"first_incarnation": f"{first:016x}"} if first else {}),
         }
@@ -391,7 +408,8 @@ def read_identity(files: Files, root: str) -> Identity | None:
             )
         incarnation, joins = int(fields["incarnation"], 16), bool(fields.get("joins", False))
         first = int(fields.get("first_incarnation", "0"), 16)
-        return Identity(str(fields["cluster"]), str(fields["node"]), incarnation, version, joins, first)
+        sharded = bool(fields.get("sharded", False))
+        return Identity(str(fields["cluster"]), str(fields["node"]), incarnation, version, joins, first, sharded)
     except AegisError:
         raise
     except (msgspec.MsgspecError, KeyError, TypeError, ValueError) as error:

@@ -10,7 +10,7 @@ from typing import Any, Self
 from aegis_replication.atomic_commit import TransactionState
 from aegis_replication.client import batch, client, transactions
 from aegis_replication.client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
-from aegis_replication.client.client import Found, NodeStatus
+from aegis_replication.client.client import Found, NamesAndTypes, NodeStatus
 from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.ids import GroupId
 from aegis_replication.loop_thread import LoopThread, background
@@ -19,6 +19,7 @@ from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.sync.machines import MachineProxy
+from aegis_replication.sync.objects import ObjectHandle
 from aegis_replication.sync.operations import BackupClient, UsersClient
 from aegis_replication.transport.tls import Tls
 
@@ -560,6 +561,29 @@ class Client(UsersClient, BackupClient):
             )
         )
 
+    def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> ObjectHandle:
+        """Return the object `name`, of a type of `aegis_replication.crdt`. Its first change makes it.
+
+            visits = db.crdt("visits", PNCounter)
+            visits.increment()
+            print(visits.value())
+
+        Any node changes and reads objects, also one that is cut off. The client stays with the first that answers.
+
+        * `consistency`: how many nodes take part in calls that name no level: "one", "quorum" or "all".
+        * `node`: the name of the only node to ask.
+        """
+        return ObjectHandle.around(self._inner.crdt(name, kind, consistency=consistency, node=node), self._thread)
+
+    def crdts(
+        self, prefix: str = "", *, limit: int | None = None, node: str | None = None, timeout: float | None = None
+    ) -> NamesAndTypes:
+        """Return the name and the type's name of each object of one node whose name begins with `prefix`.
+
+        They are ordered by name; `limit` is how many are returned at most.
+        """
+        return self._thread.call(self._inner.crdts(prefix, limit=limit, node=node, timeout=timeout))
+
     def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 
@@ -568,7 +592,7 @@ class Client(UsersClient, BackupClient):
         return self._thread.call(self._inner.shard_map(timeout=timeout))
 
     def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
-        """Return the id of the shard that holds `key`; 1 if the cluster isn't sharded. Only a first call asks nodes."""
+        """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         return self._thread.call(self._inner.shard_of(key, timeout=timeout))
 
     def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:

@@ -19,6 +19,7 @@ from aegis_replication.wire import (
     ALIVE,
     APPEND,
     ENTRY_FOUND,
+    GOSSIP,
     INSTALL_SNAPSHOT,
     MESSAGE_KINDS,
     NODE_MESSAGE,
@@ -32,7 +33,7 @@ from aegis_replication.wire import (
 SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry, report or part of a snapshot
 ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to signs of life that wait for a peer that doesn't read them
 
-_LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE))  # these may come in pieces
+_LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE, GOSSIP))  # may come in pieces
 
 
 class AcceptingPort(Protocol):

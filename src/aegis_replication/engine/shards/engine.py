@@ -269,7 +269,7 @@ class ShardedEngine(ReplicationEngine):
             return
         elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
             self._effects.messages.append((source, event.group, message))
-        else:
+        elif not isinstance(message, wire.Gossip):
             replica.on_message(source, message, self._effects)
 
     def _declines_to_lead(self, replica: Replica) -> bool:

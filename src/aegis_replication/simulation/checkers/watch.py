@@ -34,6 +34,7 @@ from aegis_replication.simulation.workload import Client, Journal, Pending
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.wire import Gossip
 
 _FORGETTING = ("older_copy", "rot_tail", "disk_wiped")
 """After these a node may lack what it has acknowledged."""
@@ -121,7 +122,7 @@ class Watch:
     def on_effects(self, host: Host, effects: Effects) -> None:
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, (Report, Settle)):
+            if isinstance(message, (Gossip, Report, Settle)):
                 continue
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)

@@ -1,0 +1,82 @@
+"""Arguments and results of the methods of objects, in a form that msgpack carries without changing their types.
+
+A scalar stands for itself. Everything else is an array that begins with a tag.
+"""
+
+from collections.abc import Iterable, Mapping, Set
+from itertools import chain
+from reprlib import repr as shortened
+from typing import Any, Final
+
+from aegis_replication.crdt import CausalContext, Read, Replica
+from aegis_replication.crdt.kernel import kind_named
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.vector_clock import HybridTimestamp
+from aegis_replication.vector_clock.values import plain_scalar
+
+_LIST, _TUPLE, _SET, _DICT, _CONTEXT, _STAMP, _KIND, _READ = range(8)
+_SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+
+ARGUMENT_DEPTH_MAX: Final = 70
+_RESULT_DEPTH_MAX: Final = 2 * ARGUMENT_DEPTH_MAX  # a result holds arguments, inside of maps
+_LOGICAL_MAX: Final = 2**32  # of a stamp, so that later writes can count on from it
+
+
+def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
+    """Return the form in which `value` travels. Raises InvalidArgument if it has none."""
+    if type(value) in _SCALARS or type(value := plain_scalar(value)) in _SCALARS:
+        return value
+    if not depth:
+        raise InvalidArgument("a value is nested too deeply, or holds itself: give a flatter one")
+    tag, parts = _take_apart(value)
+    return [tag, *[each if type(each) in _SCALARS else pack(each, depth - 1) for each in parts]]
+
+
+def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:
+    """Return the tag and the parts of a value that is no scalar."""
+    match value:
+        case HybridTimestamp():
+            return _STAMP, (value.physical_ms, value.logical)
+        case tuple():
+            return _TUPLE, value
+        case list():
+            return _LIST, value
+        case CausalContext():
+            return _CONTEXT, (value.to_bytes(),)
+        case Mapping():
+            return _DICT, chain.from_iterable(value.items())
+        case Set():
+            return _SET, value
+        case Read():
+            return _READ, (value.value, value.context)
+        case type() if issubclass(value, Replica):
+            return _KIND, (value.NAME,)
+    raise InvalidArgument(
+        f"{shortened(value)} can't be sent to an object: use None, bools, numbers, text, bytes, tuples, lists and dicts"
+    )
+
+
+def unpack(packed: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
+    """Return the value that `pack` was given. Raises ValueError or TypeError for what `pack` doesn't make."""
+    if type(packed) in _SCALARS:
+        return packed
+    if type(packed) is not list or not depth:
+        raise ValueError("a malformed value, or one that is nested too deeply")
+    tag, *parts = [each if type(each) in _SCALARS else unpack(each, depth - 1) for each in packed]
+    if tag in (_LIST, _TUPLE, _SET):
+        return (list, tuple, set)[tag](parts)
+    if tag == _DICT:
+        return dict(zip(parts[::2], parts[1::2], strict=True))
+    if tag not in _MAKERS:
+        raise ValueError(f"a value of the unknown form {tag!r}")
+    return _MAKERS[tag](*parts)
+
+
+def _stamp(physical_ms: int, logical: int) -> HybridTimestamp:
+    """Return a hybrid clock's stamp. Raises ValueError unless every replica can read it back."""
+    if not (type(physical_ms) is type(logical) is int and 0 <= physical_ms < 2**63 and 0 <= logical <= _LOGICAL_MAX):
+        raise ValueError(f"the timestamp ({physical_ms!r}, {logical!r}) is out of range")
+    return HybridTimestamp(physical_ms, logical)
+
+
+_MAKERS: Final[dict[int, Any]] = {_CONTEXT: CausalContext.from_bytes, _STAMP: _stamp, _KIND: kind_named, _READ: Read}
