@@ -43,6 +43,7 @@ _COMMANDS = {
     "tx": ("tx:app", "Transactions over shards that hold locks; settle one."),
     "auth": ("auth:app", "Users, their tokens and their roles."),
     "kv": ("kv:app", "Read and write keys."),
+    "crdt": ("crdt:app", "Counters, sets and other objects that any node changes alone."),
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
     "backup": ("backup:backup_app", "Write the state of a running cluster to a file."),

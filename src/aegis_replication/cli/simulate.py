@@ -23,6 +23,7 @@ app = App(
         "aegis simulate --seed 7 -o json",
         "aegis simulate --shards 8 --seeds 200",
         "aegis simulate --transactions --seeds 300",
+        "aegis simulate --crdt --seeds 300",
         "aegis simulate --mutant list",
         "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and promise named",
         "aegis simulate --machine package.module:Class --seeds 100",
@@ -42,6 +43,7 @@ def simulate(
     first_seed: int = 0,
     shards: int | None = None,
     transactions: Annotated[bool, Parameter(negative=())] = False,
+    crdt: Annotated[bool, Parameter(negative=())] = False,
     mutant: str | None = None,
     machine: str | None = None,
     workers: int = 2,
@@ -65,6 +67,8 @@ def simulate(
         Play clusters with so many shards, which split while nodes are added, drained, lost and replaced.
     transactions
         Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
+    crdt
+        Use objects on five nodes, with 30 % of the packets lost, cuts, crashes, and older copies of disks.
     mutant
         Run with this known mistake built in, which must be found; "list" lists them.
     machine
@@ -102,6 +106,7 @@ def simulate(
             machine=machine,
             shards=shards,
             transactions=transactions,
+            crdt=crdt,
             workers=workers,
             stop_at_first=stop_at_first,
             on_report=on_report,
@@ -112,6 +117,7 @@ def simulate(
         chosen = {"shards": shards, "mutant": mutant, "machine": machine}
         options = "".join(f" --{name} {given}" for name, given in chosen.items() if given)
         options += " --transactions" if transactions else ""
+        options += " --crdt" if crdt else ""
         say(f"aegis: {len(failed)} of {len(done)} runs failed; once more: {again}{options}")
     if record is not None and report.failures:
         save_recording(record, report)

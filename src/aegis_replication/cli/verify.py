@@ -26,12 +26,13 @@ app = App(
         "aegis verify --faults all --seed 7 --history run.jsonl -o json",
         "aegis verify --workload bank --faults kill",
         "aegis verify --shards 8 --workload bank --faults kill",
+        "aegis verify --local 5 --workload crdt --faults partition,kill",
         "aegis verify --check run.jsonl",
     ),
 )
 
 
-_KEYS = {"register": 5, "bank": 20}
+_KEYS = {"register": 5, "bank": 20, "crdt": 2}
 
 
 @app.default
@@ -39,7 +40,7 @@ def verify(
     *,
     local: int = 3,
     shards: int | None = None,
-    workload: Literal["register", "bank"] = "register",
+    workload: Literal["register", "bank", "crdt"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
     seed: int = 0,
@@ -64,7 +65,7 @@ def verify(
         Divide the keys among so many shards.
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
-        between accounts, or add all of them up.
+        between accounts, or add all of them up; crdt = a counter and a set as objects, at changing nodes.
     seconds
         How long they do it.
     faults
@@ -98,7 +99,7 @@ def verify(
         clients=clients,
         keys=keys if keys is not None else _KEYS[workload],
         seconds=seconds,
-        faults=faults_of(faults),
+        faults=faults_of(faults, workload),
         seed=seed,
         loop=loop,
         workload=workload,

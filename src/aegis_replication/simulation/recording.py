@@ -24,6 +24,7 @@ class Recording(msgspec.Struct, frozen=True):
     machine: str | None = None
     shards: int = 0
     transactions: bool = False
+    crdt: bool = False
 
 
 def save_recording(path: str | Path, report: Report) -> Recording:
@@ -40,6 +41,7 @@ def save_recording(path: str | Path, report: Report) -> Recording:
         report.machine,
         report.shards,
         report.transactions is not None,
+        crdt=report.crdt,
     )
     Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
     return recording
@@ -67,7 +69,9 @@ def replay(recording: Recording, *, last: int = 200, on_line: Callable[[str], An
     `on_line` gets the story as it happens: what the last `last` steps did, line by line.
     """
     with mutated(recording.mutant):
-        play = make_play(recording.seed, recording.machine, recording.shards, recording.transactions)
+        play = make_play(
+            recording.seed, recording.machine, recording.shards, recording.transactions, crdt=recording.crdt
+        )
         if on_line is not None:
             play.cluster.trace.tell(on_line, from_step=max(0, recording.violation.step - last))
         try:

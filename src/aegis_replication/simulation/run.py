@@ -46,6 +46,7 @@ from aegis_replication.simulation.echoes import about_echoes
 from aegis_replication.simulation.faults import Nemesis
 from aegis_replication.simulation.foreign import ForeignData, about_foreign_data
 from aegis_replication.simulation.mounts import Mounts, about_mounts
+from aegis_replication.simulation.objects.play import OBJECTS_COUNTED, ObjectPlay
 from aegis_replication.simulation.older_copies import about_older_copies
 from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
@@ -114,6 +115,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     moves: int = 0  # replicas of shards that were copied to another node
     splits: int = 0  # of shards
     transactions: int | None = None  # over several shards that were committed; None: the runs had no such workload
+    crdt: bool = False  # whether the clients used objects instead of keys
 
     @property
     def is_good(self) -> bool:
@@ -132,17 +134,20 @@ def run(
     machine: str | None = None,
     shards: int | None = None,
     transactions: bool = False,
+    crdt: bool = False,
 ) -> Report:
     """Play one seed to its end, or to the first broken promise. Equal seeds give equal reports.
 
     `mutant` names a known mistake that is built in meanwhile; `machine` a class of your own ("package.module:Class")
     that is replicated instead of the key-value machine. With `shards` the cluster has so many shards. With
-    `transactions` it has three unless told otherwise, and clients run transactions over them.
+    `transactions` it has three unless told otherwise, and clients run transactions over them. With `crdt` clients
+    use objects instead of keys.
     """
     transactions = transactions or (mutant is not None and mutants.find(mutant).transactions)
     shards = _shard_count(shards, mutant, machine, transactions)
+    crdt = _uses_objects(crdt, mutant, machine, shards)
     with mutated(mutant):
-        play = make_play(seed, machine, shards, transactions)
+        play = make_play(seed, machine, shards, transactions, crdt=crdt)
         violation: Violation | None = None
         undecided = 0
         try:
@@ -154,10 +159,21 @@ def run(
         except AegisError as error:  # named with its seed
             violation = violation_of(play.cluster, InvariantBroken("no error of the simulation's own", repr(error)))
     report = _report(play.cluster, violation, undecided, mutant, machine)
+    if crdt:
+        faults = {kind: play.cluster.faults[kind] for kind in OBJECTS_COUNTED}
+        return msgspec.structs.replace(report, faults=faults, crdt=True)
     if isinstance(play, TransactionPlay):
         faults = report.faults | {kind: play.cluster.faults[kind] for kind in TRANSACTIONS_COUNTED}
         return msgspec.structs.replace(report, faults=faults, transactions=len(play.ledger.committed))
     return report
+
+
+def _uses_objects(crdt: bool, mutant: str | None, machine: str | None, shards: int | None) -> bool:
+    """Return whether a run uses objects: as asked, or as its mutant needs. Raises InvalidArgument."""
+    crdt = crdt or (mutant is not None and mutants.find(mutant).crdt)
+    if crdt and (shards or machine):
+        raise InvalidArgument("runs with objects have no shards, transactions or machine of your own: leave those out")
+    return crdt
 
 
 def _shard_count(shards: int | None, mutant: str | None, machine: str | None, transactions: bool) -> int | None:
@@ -177,8 +193,12 @@ def _shard_count(shards: int | None, mutant: str | None, machine: str | None, tr
     return shards
 
 
-def make_play(seed: int, machine: str | None, shards: int | None, transactions: bool = False) -> "Play | ShardedPlay":
+def make_play(
+    seed: int, machine: str | None, shards: int | None, transactions: bool = False, *, crdt: bool = False
+) -> "Play | ShardedPlay | ObjectPlay":
     """Return the run of a seed, ready to be played."""
+    if crdt:
+        return ObjectPlay(seed)
     if shards and transactions:
         return TransactionPlay(seed, shards)
     return ShardedPlay(seed, shards) if shards else Play(seed, find_subject(machine))
@@ -396,6 +416,7 @@ def run_many(
     machine: str | None = None,
     shards: int | None = None,
     transactions: bool = False,
+    crdt: bool = False,
     workers: int = 2,
     stop_at_first: bool = False,
     on_report: Callable[[int, Report], None] | None = None,
@@ -411,7 +432,8 @@ def run_many(
     if not wanted:
         raise InvalidArgument("no seeds to run: give at least one")
     shards = _shard_count(shards, mutant, machine, transactions)
-    play = partial(run, mutant=mutant, machine=machine, shards=shards, transactions=transactions)
+    crdt = _uses_objects(crdt, mutant, machine, shards)
+    play = partial(run, mutant=mutant, machine=machine, shards=shards, transactions=transactions, crdt=crdt)
     find_subject(machine)
     found: dict[int, Report] = {}
     # Closed at once when it is interrupted: its processes would play on to the last seed.
@@ -509,6 +531,7 @@ def combine(reports: dict[int, Report]) -> Report:
         trace_digest=digest.hexdigest(),
         mutant=ordered[0].mutant,
         machine=ordered[0].machine,
+        crdt=ordered[0].crdt,
         shards=ordered[0].shards,
         moves=sum(each.moves for each in ordered),
         splits=sum(each.splits for each in ordered),

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication.client.client import Client, connect
+from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.processes import LocalProcesses, local_sharding
@@ -22,6 +23,7 @@ from aegis_replication.verify.flood import TAKEN_BYTES_MAX
 from aegis_replication.verify.history import History
 from aegis_replication.verify.judgement import Judgement, judge
 from aegis_replication.verify.nemesis import Nemesis
+from aegis_replication.verify.objects import UNFIT_FAULTS, ObjectClient, Objects
 from aegis_replication.verify.plan import KINDS, NODES_MIN, Fault, draw_faults
 from aegis_replication.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication.verify.stalls import explain
@@ -50,7 +52,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     faults: tuple[str, ...] = ("kill", "pause", "partition")
     seed: int = 0
     loop: str = "auto"
-    workload: str = "register"  # or "bank"
+    workload: str = "register"  # or "bank", or "crdt"
     shards: int | None = None
 
 
@@ -109,6 +111,28 @@ class BankReport(Report, frozen=True, kw_only=True):
         return self.sum_ok and not self.anomalies and super().is_good
 
 
+class ObjectReport(Report, frozen=True, kw_only=True):
+    """The outcome of clients that change a counter and a set at any node."""
+
+    updates: int  # acknowledged
+    removed: int  # of them, elements removed
+    unknown: int
+    reads: int
+    refused: int  # calls without effect: the node was down, behind the client, or without a majority
+    kills: int
+    partitions: int
+    converged: bool  # equal digests on all nodes
+    rounds_to_converge: int | None  # of one second each, from when all is healed and every node answers
+    resurrected: int
+    lost: int
+    counter_ok: bool
+    session_violations: int  # reads that showed less than their client had seen, or than their level demands
+
+    @property
+    def is_good(self) -> bool:
+        return self.counter_ok and not (self.resurrected or self.lost or self.session_violations) and super().is_good
+
+
 async def verify(
     plan: VerifyPlan, directory: Path, say: Callable[[str], None], *, faults: Sequence[Fault] | None = None
 ) -> tuple[Report, History]:
@@ -123,6 +147,8 @@ async def verify(
         await run.start(stack)
         await run.load_and_harm(stack)
         not_live = await run.settle(stack)
+    if run.objects is not None:
+        return run.report_of_objects(run.objects, not_live), run.history
     if run.bank is not None:
         return run.report_of_bank(run.bank, not_live), run.history
     say("judging the history")
@@ -139,6 +165,8 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories hard to judge")
     if plan.workload == "bank" and plan.keys < 2:
         raise InvalidArgument(f"--keys {plan.keys}: money needs 2 accounts at least")
+    if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNFIT_FAULTS]):
+        raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that one node has; leave them out")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
@@ -171,8 +199,9 @@ class _Run:
             node.environment[ENVIRONMENT] = str(trouble_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say)
         self.history = History()
-        self.clients: list[RegisterClient | BankClient] = []
+        self.clients: list[RegisterClient | BankClient | ObjectClient] = []
         self.bank = Bank(plan.keys) if plan.workload == "bank" else None
+        self.objects = Objects(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
         self._first_term = self._last_term = 0
 
     async def start(self, stack: AsyncExitStack) -> None:
@@ -208,6 +237,8 @@ class _Run:
             random = Random(f"{plan.seed}/client {number}")
             if self.bank is not None:
                 self.clients.append(BankClient(self.bank, database, random))
+            elif self.objects is not None:
+                self.clients.append(ObjectClient(self.objects, database, random))
             else:
                 self.clients.append(RegisterClient(f"c{number}", database, keys, self.history, random))
         until = time.monotonic() + plan.seconds
@@ -225,6 +256,8 @@ class _Run:
     async def settle(self, stack: AsyncExitStack) -> str:
         """Wait until all nodes are level, and read every key once more; why not, if that doesn't come about."""
         self.say("healed; waiting until all nodes are level")
+        if self.objects is not None:
+            await self.objects.converge(await stack.enter_async_context(self._connect()), LEVEL_SECONDS)
         try:
             if self.plan.shards is not None:
                 await asyncio.to_thread(self.cluster.wait_at_rest, timeout=LEVEL_SECONDS)
@@ -236,7 +269,7 @@ class _Run:
             if not await _is_settled(database):
                 return f"transactions are still unsettled {LEVEL_SECONDS:.0f} s after healing"
             await self.bank.audit(database)
-        else:
+        elif self.objects is None:
             keys = [f"r{number}" for number in range(self.plan.keys)]
             reader = RegisterClient("c0", database, keys, self.history, Random(self.plan.seed))
             for key in keys:
@@ -282,6 +315,26 @@ class _Run:
             **self._common(bank.wrong or "; ".join(bank.anomalies), not_live),
         )
 
+    def report_of_objects(self, objects: Objects, not_live: str) -> ObjectReport:
+        """Return the figures of objects."""
+        ended, verdict = objects.ended, objects.verdict
+        return ObjectReport(
+            updates=ended["updates"],
+            removed=len(objects.tally.removed),
+            unknown=ended["unknown"],
+            reads=ended["reads"],
+            refused=ended["refused"],
+            kills=self.nemesis.done["kill"],
+            partitions=self.nemesis.done["partition"],
+            converged=objects.rounds is not None,
+            rounds_to_converge=objects.rounds,
+            resurrected=verdict.resurrected,
+            lost=verdict.lost,
+            counter_ok=verdict.counter_ok,
+            session_violations=ended["violations"],
+            **self._common(verdict.why or objects.violation, not_live),
+        )
+
     def _common(self, wrong: str, not_live: str) -> dict[str, Any]:
         """What every report has; `wrong` is what the clients saw."""
         plan = self.plan
@@ -309,9 +362,11 @@ async def _is_settled(database: Client) -> bool:
     return True
 
 
-def faults_of(text: str) -> tuple[str, ...]:
+def faults_of(text: str, workload: str = "register") -> tuple[str, ...]:
     """The kinds named in "kill,pause", each once; "none" and "all" are words of their own."""
     if text == "none":
         return ()
+    if text == "all" and workload == "crdt":
+        return tuple(kind for kind in KINDS if kind not in UNFIT_FAULTS)
     named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(named))

@@ -6,6 +6,7 @@ from aegis_replication.simulation.mutants.consensus import CONSENSUS
 from aegis_replication.simulation.mutants.machine import MACHINE
 from aegis_replication.simulation.mutants.members import MEMBERS
 from aegis_replication.simulation.mutants.mutant import Mutant
+from aegis_replication.simulation.mutants.objects import OBJECTS
 from aegis_replication.simulation.mutants.offline import OFFLINE
 from aegis_replication.simulation.mutants.own_state import OWN_STATE
 from aegis_replication.simulation.mutants.pressure import PRESSURE
@@ -31,6 +32,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *TRANSFERS,
     *COMPARISON,
     *STAMPS,
+    *OBJECTS,
     *SHARDS,
     *SPLITS,
     *TRANSACTIONS,

@@ -39,6 +39,7 @@ class Mutant(NamedTuple):
     patches: tuple[Patch, ...]
     shards: int = 0  # for a mistake of sharded clusters: how many shards its runs have, unless told otherwise
     transactions: bool = False  # whether its runs need transactions over shards
+    crdt: bool = False  # whether its runs need objects
 
     @contextmanager
     def applied(self) -> Iterator[None]:

@@ -1,0 +1,255 @@
+"""The commands of `aegis crdt`: read and change objects at one node, also one that is cut off."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal
+
+import msgspec
+from cyclopts import App, Parameter
+
+from aegis_replication.cli import endings
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
+from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.client import Client
+from aegis_replication.crdt.values import json_view
+from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
+from aegis_replication.objects.methods import CHANGES
+from aegis_replication.objects.requests import check_name
+
+app = App(
+    name="crdt",
+    help="Counters, sets and other objects that any node changes alone.",
+    help_epilogue=examples(
+        "aegis crdt inc visits", "aegis crdt add cart tea", "aegis crdt get cart", "aegis crdt show"
+    ),
+)
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class Choice:
+    """The type of an object, and the nodes that take part in a call."""
+
+    type: str | None = None
+    """The object's type, such as GCounter or LWWMap; else the type that it has."""
+
+    consistency: Literal["one", "quorum", "all"] = "one"
+    """How many nodes take part."""
+
+    node: str | None = None
+    """The name of the node to ask; else the first of the endpoints that answers."""
+
+
+CHOICE = Choice()
+AsJson = Annotated[bool, Parameter(negative=(), help="Read elements and values as JSON, not as text.")]
+
+
+@app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
+def get(name: str, /, *, choice: Choice = CHOICE, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Print the value of an object. Without --type, the exit code is 4 if there is none of this name."""
+
+    async def read() -> dict[str, Any]:
+        async with target.connect() as db:
+            kind = await _type_of(db, name, choice)
+            value = await db.crdt(name, kind, node=choice.node).value(consistency=choice.consistency)
+            return {"name": name, "type": kind, "value": json_view(value)}
+
+    _print(run(read()), format.output)
+
+
+@app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
+def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Add to a counter, or take from it, and print its value. A new one is a PNCounter."""
+    _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, target, format)
+
+
+@app.command(help_epilogue=examples("aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet"))
+def add(
+    name: str,
+    element: str,
+    /,
+    *,
+    json: AsJson = False,
+    choice: Choice = CHOICE,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Add an element to a set, or append to a List or Text. A new object is an ORSet."""
+    value = _parsed(element, json)
+    _change(
+        name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, target, format
+    )
+
+
+@app.command(help_epilogue=examples("aegis crdt remove cart tea"))
+def remove(
+    name: str,
+    element: str,
+    /,
+    *,
+    json: AsJson = False,
+    choice: Choice = CHOICE,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Remove an element from a set, or a key from a map."""
+    _change(name, "", lambda _: ("remove", _parsed(element, json)), choice, target, format)
+
+
+@app.command(
+    name="set", help_epilogue=examples("aegis crdt set motto hello", "aegis crdt set prices 4 --key tea --json")
+)
+def set_(
+    name: str,
+    value: str,
+    /,
+    *,
+    key: str | None = None,
+    json: AsJson = False,
+    choice: Choice = CHOICE,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Set a register, or a flag to true or false. A new object is an LWWRegister.
+
+    Parameters
+    ----------
+    key
+        Set this key of an LWWMap.
+    """
+
+    def call(kind: str) -> tuple[Any, ...]:
+        if (key is not None) != (kind == "LWWMap"):
+            raise InvalidArgument(f"{name!r} has type {kind}: give --key for an LWWMap, and only for that")
+        if kind in ("EWFlag", "DWFlag"):
+            if value not in ("true", "false"):
+                raise InvalidArgument(f"{name!r} is a flag: give true or false, not {value!r}")
+            return ("enable" if value == "true" else "disable",)
+        parsed = _parsed(value, json or kind in ("MaxRegister", "MinRegister"))
+        return ("set", parsed) if key is None else ("set", key, parsed)
+
+    _change(name, "LWWRegister" if key is None else "LWWMap", call, choice, target, format)
+
+
+@app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
+def show(name: str | None = None, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT) -> None:
+    """List the objects of a node; with a name, print that object's value and digest on each node.
+
+    Parameters
+    ----------
+    prefix
+        List only the objects whose names begin with this.
+    """
+    rows = run(_list(target, prefix) if name is None else _compare(target, name))
+    if format.output == "table" and name is not None:
+        rows = [row | {"value": row["error"] or _as_text(row["value"])[:60]} for row in rows]
+    if rows or format.output != "table":
+        print_rows(rows, format.output, columns=("node", "type", "digest", "value") if name else ("name", "type"))
+    else:
+        say("there are no objects")
+
+
+async def _list(target: Target, prefix: str) -> list[dict[str, Any]]:
+    """Return a row for each object of one node."""
+    async with target.connect() as db:
+        return [{"name": name, "type": kind} for name, kind in await db.crdts(prefix)]
+
+
+async def _compare(target: Target, name: str) -> list[dict[str, Any]]:
+    """Return a row for each node's copy of an object. Raises NotFound if no node has one."""
+    async with target.connect() as db:
+        await _types_of(db, name, None)  # raises if no node answers
+        nodes = await db.status(timeout=target.timeout)
+    rows: list[dict[str, Any]] = []
+    for status in nodes:
+        row = {"node": status.node or status.address, "type": None, "digest": None, "value": None, "error": ""}
+        try:
+            found = [{"error": status.error}] if status.error else await _copies_at(target, name, status.node)
+        except AegisError as error:
+            found = [{"error": str(error)}]
+        rows += [row | each for each in found or [{}]]
+    if not any(row["type"] for row in rows):
+        raise _not_found(name)
+    return rows
+
+
+async def _copies_at(target: Target, name: str, node: str | None) -> list[dict[str, Any]]:
+    """Return what one node holds under a name. A new client asks: one that has seen more elsewhere is refused."""
+    async with target.connect() as db:
+        handles = {kind: db.crdt(name, kind, node=node) for kind in await _types_of(db, name, node)}
+        return [
+            {"type": kind, "digest": (await each.digest()).hex(), "value": json_view(await each.value())}
+            for kind, each in handles.items()
+        ]
+
+
+def _change(
+    name: str, new_type: str, call: Callable[[str], tuple[Any, ...]], choice: Choice, target: Target, format: Format
+) -> None:
+    """Change an object by the method and arguments that `call` returns for its type, and print a counter's value."""
+
+    async def change() -> dict[str, Any]:
+        async with target.connect() as db:
+            kind = await _type_of(db, name, choice, new_type)
+            handle, done = db.crdt(name, kind, node=choice.node), {"name": name, "type": kind}
+            await handle.change(*call(kind), consistency=choice.consistency)
+            try:
+                return done | {"value": await handle.value()} if kind.endswith("Counter") else done
+            except AegisError as error:  # another exit code would make a script count again
+                say(f"aegis: {name} is changed, but can't be read: {error}")
+                return done
+
+    record = run(change())
+    with report(f"{name} is changed"):
+        _print(record, format.output)
+
+
+async def _types_of(db: Client, name: str, node: str | None) -> list[str]:
+    """Return the types of a node's objects of this name."""
+    check_name(name)
+    return [kind for found, kind in await db.crdts(name, node=node, limit=len(CHANGES)) if found == name]
+
+
+async def _type_of(db: Client, name: str, choice: Choice, new_type: str = "") -> str:
+    """Return the type that was chosen, else the object's, else `new_type`. Raises NotFound if there is none."""
+    if choice.type is not None:
+        return choice.type
+    kinds = await _types_of(db, name, choice.node)
+    if not kinds and not new_type and choice.consistency != "one":
+        with suppress(WrongObjectType):  # any read of that level makes the node catch up
+            await db.crdt(name, "EWFlag", node=choice.node).value(consistency=choice.consistency)
+        kinds = await _types_of(db, name, choice.node)
+    if len(kinds) > 1:
+        raise InvalidArgument(f"{name!r} was made with the types {', '.join(kinds)} at once: choose one with --type")
+    if not kinds and not new_type:
+        raise _not_found(name)
+    return kinds[0] if kinds else new_type
+
+
+def _not_found(name: str) -> endings.NotFound:
+    """Return the error for a name without an object."""
+    return endings.NotFound(f"there is no object {name!r}: `aegis crdt show` lists them")
+
+
+def _parsed(text: str, is_json: bool) -> Any:
+    """Return an element or value from the command line."""
+    try:
+        return msgspec.json.decode(text) if is_json else text
+    except (*UNDECODABLE, UnicodeError) as error:
+        raise InvalidArgument(f"{text!r} is no JSON ({error}): give such as 7 or '\"tea\"'") from None
+
+
+def _as_text(value: Any) -> str:
+    """Return text as it is, and another value as JSON."""
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def _print(record: dict[str, Any], output: str) -> None:
+    """Print a record as JSON, or for people its value alone."""
+    if output != "table":
+        print_record(record, output)
+    elif "value" in record:
+        print_bytes(_as_text(record["value"]).encode())

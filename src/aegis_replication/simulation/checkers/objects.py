@@ -1,0 +1,90 @@
+"""Judges what clients were told of one counter and one set. The simulator and `aegis verify` both use it.
+
+The counter only counts up by one. Each element is added once, and removed only by the client that has added it.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aegis_replication.objects.marks import Marks
+
+COUNTER: Final = ("counter", "PNCounter")
+SET: Final = ("set", "ORSet")
+
+
+class Verdict(NamedTuple):
+    """How the last values fit the acknowledged updates."""
+
+    counter_ok: bool  # between the acknowledged increments, and those with the unknown ones
+    resurrected: int  # elements that were removed and are there
+    lost: int  # elements that were added, never removed, and are missing
+    why: str  # "" if all fits
+
+
+class Tally:
+    """The updates of all clients. Each acknowledged one has the marks of its answer, where those are known."""
+
+    def __init__(self) -> None:
+        self.increments: list[Marks] = []
+        self.unknown_increments = 0
+        self.spread_increments = 0  # acknowledged by a majority
+        self.kept: dict[str, Marks] = {}  # elements that were added, and that nobody has tried to remove
+        self.removed: dict[str, Marks] = {}
+
+    def judge(self, count: int, elements: set[str], must_stand: Callable[[Marks], bool] = lambda _: True) -> Verdict:
+        """Judge the last values. `must_stand` says which acknowledged updates no fault may have destroyed."""
+        least, most = sum(map(must_stand, self.increments)), len(self.increments) + self.unknown_increments
+        back = [each for each, marks in self.removed.items() if each in elements and must_stand(marks)]
+        lost = [each for each, marks in self.kept.items() if each not in elements and must_stand(marks)]
+        is_counted = least <= count <= most
+        findings = (
+            "" if is_counted else f"the counter shows {count}, not {least} to {most}",
+            f"removed elements are back: {back[:5]}" if back else "",
+            f"added elements are missing: {lost[:5]}" if lost else "",
+        )
+        return Verdict(is_counted, len(back), len(lost), "; ".join(filter(None, findings)))
+
+
+class SessionView:
+    """The least that one client must be shown, at whichever node: its own writes, and all that it has read."""
+
+    def __init__(self, tally: Tally) -> None:
+        self._tally = tally
+        self._count = 0
+        self.own: list[str] = []  # elements that it has added and may remove
+        self._shown: set[str] = set()  # read last, or added since
+        self._gone: set[str] = set()  # removed by it, or seen to go
+
+    def on_incremented(self, marks: Marks) -> None:
+        """Note an acknowledged increment."""
+        self._count += 1
+        self._tally.increments.append(marks)
+
+    def on_added(self, element: str, marks: Marks) -> None:
+        """Note an acknowledged add."""
+        self.own.append(element)
+        self._shown.add(element)
+        self._tally.kept[element] = marks
+
+    def take_to_remove(self) -> str:
+        """Return the client's oldest element, which may be gone from now on."""
+        del self._tally.kept[self.own[0]]
+        return self.own.pop(0)
+
+    def on_removed(self, element: str, marks: Marks) -> None:
+        """Note an acknowledged remove."""
+        self._gone.add(element)
+        self._tally.removed[element] = marks
+
+    def check_count(self, count: int, spread: int = 0) -> str:
+        """Return what is wrong with a read of the counter, or "". Its level may demand `spread` increments."""
+        least, self._count = max(self._count, spread), count
+        return f"the counter showed {count} after {least}" if count < least else ""
+
+    def check_elements(self, elements: set[str]) -> str:
+        """Return what is wrong with a read of the set, or ""."""
+        went, back = self._shown - elements, self._gone & elements
+        missing = went & self._tally.kept.keys()
+        self._shown = set(elements)
+        self._gone |= went
+        return f"the set lacked {sorted(missing)[:5]} and showed {sorted(back)[:5]} again" if missing or back else ""

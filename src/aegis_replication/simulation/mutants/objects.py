@@ -1,0 +1,137 @@
+"""Mistakes in storing, exchanging and serving objects."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from aegis_replication.engine.engine import ReplicationEngine
+from aegis_replication.engine.objects.clients import Clients
+from aegis_replication.engine.objects.gossip import Gossip
+from aegis_replication.engine.objects.own_log import OwnLog
+from aegis_replication.engine.objects.service import ObjectService
+from aegis_replication.engine.objects.waits import Waits
+from aegis_replication.objects import methods
+from aegis_replication.objects.history import History
+from aegis_replication.objects.store import ObjectStore, _Frozen
+from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
+from aegis_replication.storage.directory import DirectoryStorage
+
+
+def _named_as_node(init: Any, objects: ObjectService, home: Any, random: Any, limits: Any = None) -> None:
+    """Write under the node's name in every process."""
+    init(objects, home, random, limits)
+    objects.store.actor = home.node
+
+
+def _release_early(release: Any, log: OwnLog) -> Any:
+    """Take all that is written for durable."""
+    log.on_persisted(log._written)
+    return release(log)
+
+
+def _log_own_only(add_change: Any, log: OwnLog, actor: str, number: int, change: bytes) -> None:
+    """Keep the changes of others in memory only."""
+    if actor == log._store.actor:
+        add_change(log, actor, number, change)
+
+
+def _take_last_piece(take_copy: Any, gossip: Gossip, source: str, peer: Any, pieces: list[Any]) -> Any:
+    """Take the end of a copy for all of it."""
+    return take_copy(gossip, source, peer, pieces[-1:])
+
+
+def _forget_outcomes(update_once: Any, clients: Clients, update: Any) -> Any:
+    """Carry out an update each time it comes."""
+    for session in clients._sessions.values():
+        session.refusals.clear()
+    return update_once(clients, update)
+
+
+def _replay_as_own(replay_run: Any, log: OwnLog, run: Any) -> Iterator[int]:
+    """Count each replayed increment under a new dot, too."""
+    yield from replay_run(log, run)
+    for stored in log._store.objects.values():
+        if hasattr(stored.replica, "increment"):
+            stored.replica.increment()
+
+
+def _stamp_anew(load: Any, objects: ObjectService, found: Any, pieces: Any) -> Iterator[int]:
+    """Give each loaded register the time of the start."""
+    yield from load(objects, found, pieces)
+    for stored in objects.store.objects.values():
+        if stored.replica.NAME == "LWWRegister":
+            methods.change(
+                stored.replica, methods.Call((), "set", (stored.replica.value(),), {}), objects._home.wall_ms
+            )
+
+
+def _count_as_data(open_objects: Any, engine: ReplicationEngine) -> Any:
+    """Take objects for a sign that the cluster was founded."""
+    engine._end_founding()
+    return open_objects(engine)
+
+
+def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
+    """Return a mutant whose runs use objects."""
+    return Mutant(name, leaves_out, (patch,), crdt=True)
+
+
+OBJECTS = (
+    _mutant(
+        "objects_found_cluster",
+        "the own group says nothing of the cluster",
+        around(ReplicationEngine, "open_objects", _count_as_data),
+    ),
+    _mutant(
+        "actor_kept", "each process changes objects under a new name", around(ObjectService, "__init__", _named_as_node)
+    ),
+    _mutant(
+        "change_told_early", "a change is flushed before anybody hears of it", around(OwnLog, "release", _release_early)
+    ),
+    _mutant("learned_not_logged", "learned changes are logged, too", around(OwnLog, "add_change", _log_own_only)),
+    _mutant("replay_mints_dots", "a replay makes no dots of its own", around(OwnLog, "_replay_run", _replay_as_own)),
+    _mutant("replay_stamps_anew", "a replayed register keeps its stamp", around(ObjectService, "_load", _stamp_anew)),
+    _mutant(
+        "gap_skipped",
+        "an actor's changes are taken without a gap",
+        instead(ObjectStore, "is_next", lambda store, actor, number: number > store.seen.get(actor, 0)),
+    ),
+    _mutant(
+        "half_copy_counts", "a copy counts only with all its pieces", around(Gossip, "_take_copy", _take_last_piece)
+    ),
+    _mutant("copy_not_frozen", "a copy of objects is of one moment", instead(_Frozen, "keep", lambda frozen, id: None)),
+    _mutant(
+        "update_counted_again",
+        "an update that comes again is recognised",
+        around(Clients, "_update_once", _forget_outcomes),
+    ),
+    _mutant(
+        "behind_node_answers",
+        "a node serves a client only if it has what that client has seen",
+        instead(Clients, "_check_current", lambda clients, request: None),
+    ),
+    _mutant(
+        "any_peer_counts",
+        "a peer counts for a level only by its answer",
+        instead(Waits, "_counts", lambda waits, waiter, node: node in waits._gossip.peers),
+    ),
+    _mutant(
+        "format_not_raised",
+        "a directory's format rises before its first object",
+        instead(DirectoryStorage, "_raise_format", lambda storage: None),
+    ),
+    _mutant(
+        "any_method_called",
+        "only changes can be called as updates",
+        instead(methods, "check_change", lambda kind, method: None),
+    ),
+    _mutant(
+        "gossip_to_all",
+        "gossip goes only to programs that know it",
+        instead(ObjectService, "_connected", lambda objects: [*objects._home.raft.peer_addresses]),
+    ),
+    _mutant(
+        "history_unbounded",
+        "old changes are dropped, whoever lacks them",
+        around(History, "__init__", lambda init, history, bytes_max: init(history, 2**60)),
+    ),
+)

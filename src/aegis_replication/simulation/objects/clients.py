@@ -1,0 +1,157 @@
+"""Simulated clients of objects. They change their node at will, and send again what got no answer."""
+
+from collections.abc import Generator
+from itertools import count
+from random import Random
+from typing import Any, Final, Literal, TypeAlias
+
+from aegis_replication import wire
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.ids import NodeId
+from aegis_replication.objects.marks import Marks, advance
+from aegis_replication.objects.methods import COUNTING, Call, Path, encode_call
+from aegis_replication.objects.requests import Changing, Open, Query, Reading, Update, Wait
+from aegis_replication.objects.store import ObjectId
+from aegis_replication.objects.values import unpack
+from aegis_replication.simulation.checkers.objects import COUNTER, SET, SessionView, Tally
+from aegis_replication.simulation.objects.cluster import ObjectCluster
+
+Script: TypeAlias = Generator[Changing | Reading, tuple[int, Any], Any]
+"""Yields requests, and is sent the status and body of each reply."""
+
+_TRIES: Final = 6
+_TIMEOUT_MS: Final = 30.0
+_WAIT_MS: Final = 150
+_REFUSALS_MAX: Final = 15  # then a client begins anew: what it has seen may have been destroyed with a disk
+
+
+class ObjectClient:
+    """One client, with one request under way. Its methods return scripts, which `play` carries out."""
+
+    def __init__(self, cluster: ObjectCluster, node: NodeId) -> None:
+        self._cluster, self.node = cluster, node
+        self._sessions: dict[NodeId, bytes] = {}
+        self._sequences = count(1)
+        self.known: dict[ObjectId, Marks] = {}
+        self.refusals = 0  # by nodes that were behind
+        self.results: list[Any] = []  # of the scripts that have ended
+
+    def play(self, script: Script, reply: Any = None) -> None:
+        """Go on with a script until its next request is sent."""
+        try:
+            request = script.send(reply)
+        except StopIteration as end:
+            self.results.append(end.value)
+        else:
+            timeout_ms = _TIMEOUT_MS + (request.wait_ms if isinstance(request, Wait) else 0)
+            self._cluster.request(self.node, request, lambda *reply: self.play(script, reply), timeout_ms)
+
+    def update(self, id: ObjectId, method: str, *args: Any, path: Path = ()) -> Script:
+        """Change an object. Returns the status, which may be UNKNOWN, and the marks or the refusal."""
+        if self.node not in self._sessions:
+            status, answer = yield Open(id[0])
+            if status != wire.OK:
+                return wire.DROPPED, None
+            self._sessions[self.node] = answer[0]
+        call, sequence = encode_call(Call(path, method, args, {})), next(self._sequences)
+        needs = {} if method in COUNTING else self.known.get(id, {})
+        status, answer = wire.UNKNOWN, None
+        for tries in range(_TRIES):
+            status, answer = yield Update(*id, call, needs, self._sessions[self.node], sequence, sequence)
+            if status == wire.SESSION_EXPIRED:
+                del self._sessions[self.node]
+                status = wire.UNKNOWN if tries else status
+                break
+            if status != wire.UNKNOWN:
+                break
+        self._cluster.journal.unknown += status == wire.UNKNOWN
+        return status, answer[1] if self._note(id, status, answer) else answer
+
+    def value(self, id: ObjectId) -> Script:
+        """Read an object. Returns its value; None without one."""
+        status, answer = yield Query(*id, encode_call(Call((), "value", (), {})), self.known.get(id, {}))
+        return unpack(answer[0]) if self._note(id, status, answer) else None
+
+    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], marks: Marks) -> Script:
+        """Wait for a majority. Returns whether it was reached."""
+        status, answer = yield Wait(*id, goal, "quorum", marks, _WAIT_MS)
+        return self._note(id, status, answer) and answer[0] is None
+
+    def _note(self, id: ObjectId, status: int, answer: Any) -> bool:
+        """Remember what a reply has shown, and return whether it is an answer."""
+        if status == wire.OK:
+            self._cluster.journal.acknowledged += 1
+            advance(self.known.setdefault(id, {}), answer[1])
+        elif status == wire.BEHIND:
+            self._cluster.faults["node_behind"] += 1
+            self.refusals += 1
+        return status == wire.OK
+
+
+class BusyClient(ObjectClient):
+    """A client that uses objects of all types at random, and checks what it is shown."""
+
+    def __init__(self, cluster: ObjectCluster, tally: Tally, random: Random) -> None:
+        super().__init__(cluster, random.choice(cluster.nodes))
+        self._tally, self._random, self._view = tally, random, SessionView(tally)
+
+    def work(self, until_ms: float) -> Script:
+        """Make calls until that time."""
+        random = self._random
+        while self._cluster.clock.now_ms < until_ms:
+            if random.random() < 0.2:
+                self.node = random.choice(self._cluster.nodes)
+            if self.refusals > _REFUSALS_MAX:
+                self.known, self.refusals, self._view = {}, 0, SessionView(self._tally)
+            step = random.choice((self._increment, self._change_set, self._change_other, self._read))
+            if wrong := (yield from step()):
+                raise InvariantBroken("a read shows what its session and level demand", f"at {self.node}, {wrong}")
+
+    def _increment(self) -> Script:
+        """Count one up, and now and then wait for a majority."""
+        status, marks = yield from self.update(COUNTER, "increment")
+        self._tally.unknown_increments += status == wire.UNKNOWN
+        if status == wire.OK:
+            self._view.on_incremented(marks)
+            if self._random.random() < 0.3 and (yield from self.reach(COUNTER, "spread", marks)):
+                self._cluster.check_spread(marks)
+
+    def _change_set(self) -> Script:
+        """Add a new element, or remove an own one."""
+        view = self._view
+        removes = bool(view.own) and self._random.random() < 0.45
+        element = view.take_to_remove() if removes else f"{self._random.getrandbits(48):x}"
+        status, marks = yield from self.update(SET, "remove" if removes else "add", element)
+        if status == wire.OK:
+            (view.on_removed if removes else view.on_added)(element, marks)
+
+    def _change_other(self) -> Script:
+        """Change an object of another type, by itself or in a map. Few names are shared by all types."""
+        random = self._random
+        key, number = random.choice("xyz"), random.randrange(1, 100)
+        changes: list[tuple[Any, ...]] = [
+            ("GCounter", "increment", number),
+            ("ResettableCounter", random.choice(("increment", "decrement", "reset"))),
+            (random.choice(("LWWRegister", "MVRegister", "MaxRegister", "MinRegister")), "set", number),
+            (random.choice(("EWFlag", "DWFlag")), random.choice(("enable", "disable"))),
+            (random.choice(("GSet", "TwoPSet", "RWSet", "Bag")), "add", key),
+            (random.choice(("TwoPSet", "RWSet", "Bag", "LWWMap", "ORMap")), "remove", key),
+            ("LWWMap", "set", key, [number]),
+            (random.choice(("List", "Text")), *random.choice((("append", key), ("insert", 0, key), ("delete", 0)))),
+        ]
+        kind, *call = random.choice(changes)
+        if random.random() < 0.3:
+            yield from self.update(("ORMap", "ORMap"), *call, path=((key, kind),))
+        else:
+            yield from self.update((kind if random.random() < 0.9 else "contested", kind), *call)
+
+    def _read(self) -> Script:
+        """Read the set or the counter, now and then after a majority was asked. Returns what is wrong, if anything."""
+        if self._random.random() < 0.4:
+            elements = yield from self.value(SET)
+            return elements is not None and self._view.check_elements(elements)
+        spread = dict(self._cluster.spread)
+        if self._random.random() < 0.4 and (yield from self.reach(COUNTER, "gathered", {})):
+            self._cluster.check_gathered(self.known[COUNTER], spread)
+        count = yield from self.value(COUNTER)
+        return count is not None and self._view.check_count(count)

@@ -1,0 +1,120 @@
+"""One seed with objects: five nodes on a bad network, with cuts, crashes and an older disk; then all must be equal."""
+
+from random import Random
+from typing import Final
+
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.ids import NodeId
+from aegis_replication.objects.marks import covers
+from aegis_replication.objects.store import ObjectLimits
+from aegis_replication.simulation.checkers.objects import COUNTER, SET, Tally
+from aegis_replication.simulation.disk import DiskSpeed, Losing, SimulatedDisk
+from aegis_replication.simulation.network import Weather
+from aegis_replication.simulation.objects.clients import BusyClient
+from aegis_replication.simulation.objects.cluster import ObjectCluster
+
+OBJECTS_COUNTED: Final = (
+    *("message_dropped", "message_duplicated", "message_delayed", "partition", "partition_one_way", "crash"),
+    *("crash_in_call", "older_copy", "node_behind", "objects_copied", "objects_saved"),
+)
+"""Every kind of fault that the report of a run with objects counts."""
+
+_NODES: Final = 5
+_CLIENTS: Final = 3
+_WEATHER: Final = Weather(delay_mean_ms=4.0, drop=0.3, duplicate=0.1, straggle=0.05)
+_LOSING: Final[tuple[Losing, ...]] = ("some", "unsynced", "beginning", "nothing")
+
+
+class ObjectPlay:
+    """One seed, played on a cluster of its own."""
+
+    def __init__(self, seed: int) -> None:
+        random = self._random = Random(f"{seed}/objects")
+        limits = ObjectLimits(
+            history_bytes=random.choice((300, 1_500, 1_000_000)),
+            message_bytes=random.choice((300, 1_000, 30_000)),
+            snapshot_log_bytes=random.choice((2_000, 8_000, 1_000_000)),
+            unflushed_bytes=random.choice((500, 1_000_000)),
+            sessions=random.choice((2, 100, 100)),
+            step_cost=random.choice((1, 4, 128)),
+        )
+        self.cluster = ObjectCluster(
+            _NODES,
+            limits,
+            seed=seed,
+            weather=_WEATHER,
+            speed=DiskSpeed(random.choice((0.5, 3.0, 8.0))),
+            flush_aside=random.random() < 0.5,
+            segment_bytes=64 * 1024,
+        )
+        self._tally = Tally()
+        self._copied: tuple[NodeId, SimulatedDisk] | None = None
+
+    def to_the_end(self) -> None:
+        """Play faults, healing and the last checks. Raises InvariantBroken at the step that breaks a promise."""
+        cluster, random = self.cluster, self._random
+        until_ms = random.uniform(4_000.0, 8_000.0)
+        for number in range(_CLIENTS):
+            client = BusyClient(cluster, self._tally, cluster.clock.random(f"client {number}"))
+            client.play(client.work(until_ms))
+        while cluster.clock.now_ms < until_ms:
+            cluster.run(random.uniform(50.0, 600.0))
+            self._start_nodes(0.6)
+            random.choice((self._cut, self._crash, self._crash, self._use_older_disk))(random.choice(cluster.nodes))
+        cluster.heal()
+        self._start_nodes(1.0)
+        cluster.run(_WEATHER.straggle_max_ms + 500.0)  # the last requests arrive
+        self._judge()
+
+    def _start_nodes(self, share: float) -> None:
+        """Start about this share of the nodes that are down, and call off power cuts that haven't happened."""
+        for node, host in self.cluster.hosts.items():
+            host.disk.cut_at = 0
+            if not host.is_up and self._random.random() < share:
+                self.cluster.start(node)
+
+    def _cut(self, node: NodeId) -> None:
+        """End the last cut, and mostly make another."""
+        cluster = self.cluster
+        cluster.network.heal()
+        others = self._random.sample([each for each in cluster.nodes if each != node], _NODES - 1)
+        match self._random.randrange(4):
+            case 0:
+                cluster.isolate(node)
+            case 1:
+                cluster.partition([node, others[0]], others[1:])
+            case 2:
+                for other in others[1:]:
+                    cluster.cut(node, other)
+
+    def _crash(self, node: NodeId) -> None:
+        """Cut the power of a node at once or in one of its next calls to the disk, or that of all nodes."""
+        cluster, random = self.cluster, self._random
+        if random.random() < 0.5:
+            disk = cluster.hosts[node].disk
+            disk.cut_at = disk.calls + random.randint(1, 12)
+            return
+        for victim in cluster.nodes if random.random() < 0.1 else [node]:
+            cluster.faults["crash"] += 1
+            cluster.crash(victim, losing=random.choice(_LOSING))
+
+    def _use_older_disk(self, node: NodeId) -> None:
+        """Copy a node's disk, or put the last copy back."""
+        if self._copied is None:
+            self._copied = node, self.cluster.copy_disk(node)
+        elif self._random.random() < 0.5:
+            self.cluster.put_back(*self._copied)
+            self._copied = None
+
+    def _judge(self) -> None:
+        """Check that all nodes become equal, and hold each acknowledged update that wasn't only on a replaced disk."""
+        cluster = self.cluster
+        seen, store = cluster.converge(), cluster.objects("a").store
+        gone = {actor for actor, number in cluster.destroyed.items() if number > seen.get(actor, 0)}
+        verdict = self._tally.judge(
+            store.find(*COUNTER).replica.value(),
+            store.find(*SET).replica.value(),
+            lambda marks: covers(seen, {actor: marks[actor] for actor in gone & marks.keys()}),
+        )
+        if verdict.why:
+            raise InvariantBroken("acknowledged updates count once", verdict.why)
