@@ -14,6 +14,7 @@ LAST = {
     "embedded.py": "starts so far: 2",
     "sync_client.py": "jobs: 100",
     "bank.py": "sum of all accounts: 1000",
+    "offline_cart.py": "merged, the laptop: ['tea', 'eggs', 'bread', 'honey']",
     "levels.py": "one node's answer, perhaps old: hello again",
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_orders.py": "each order is there once: True",

@@ -11,6 +11,7 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 from fuzz_inputs import encode, samples_of
+from fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_records
 
 from aegis_replication import access, admin, management, wire
 from aegis_replication.client.calls import final_error, named_leader, reply_text
@@ -20,7 +21,11 @@ from aegis_replication.consensus.configuration import Configuration, decode_conf
 from aegis_replication.consensus.messages import AppendEntries, EntryFound, InstallSnapshot
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import (
+    UNDECODABLE,
+    ActorReused,
+    BehindStableCut,
     ConfigError,
+    ContextNotSeen,
     IncompatibleVersion,
     InvalidArgument,
     ProtocolError,
@@ -264,6 +269,12 @@ DECODERS = {
         Delta.from_bytes,
         [bytes.fromhex(each) for name, each in VALUES.items() if name in KINDS],
         (InvalidArgument, IncompatibleVersion),
+    ),
+    "object-call": Decoder(call_object, OBJECT_CALLS, (InvalidArgument, IncompatibleVersion, ContextNotSeen)),
+    "object-record": Decoder(
+        take_records,
+        record_samples(),
+        (InvalidArgument, IncompatibleVersion, ActorReused, BehindStableCut, *UNDECODABLE),
     ),
     "group-configuration": one_of(
         (ProtocolError,),

@@ -19,7 +19,8 @@ KINDS = {
     name: value
     for name, value in vars(wire).items()
     if name in ("ALIVE", "PIECE", "COMMAND", "QUERY", "STATUS", "PING", "ADMIN", "READ", "BACKUP", "REPLY", "HELLO")
-    or name in ("NODE_MESSAGE", "ROUTES", "MANAGE", "LOGIN", "ACCESS")
+    or name in ("NODE_MESSAGE", "ROUTES", "MANAGE", "LOGIN", "ACCESS", "SHARD_BACKUP")
+    or name in ("OBJECT_UPDATE", "OBJECT_QUERY", "GOSSIP")
     or name.startswith(
         ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_R", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
     )
@@ -58,7 +59,7 @@ def test_the_table_of_kinds_is_complete_and_right() -> None:
 def test_the_table_of_statuses_is_complete_and_right() -> None:
     names = ("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN",
              "NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL",
-             "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED")  # fmt: skip
+             "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED")  # fmt: skip
 
     assert table("| status | name |") == {name: vars(wire)[name] for name in names}
 

@@ -1,0 +1,50 @@
+"""The decoders of objects, with their samples."""
+
+import msgspec
+from object_samples import CALLS
+
+from aegis_replication.objects import methods
+from aegis_replication.objects.records import Run, decode_records, read_copy
+from aegis_replication.objects.store import ObjectLimits, ObjectStore
+from aegis_replication.state_machine.base import finish
+
+KINDS = [*CALLS]
+OBJECT_CALLS = [
+    bytes([KINDS.index(root)]) + methods.encode_call(methods.Call(path, method, tuple(args), {}))
+    for kind, calls in CALLS.items()
+    for root, path in ((kind, ()), ("ORMap", (("key", kind),)))
+    for method, *args in calls
+    if range not in map(type, args)
+]
+
+
+def call_object(data: bytes) -> None:
+    """Carry out a call. A refused one must leave no trace, and a peer must be able to learn any other."""
+    kind = methods.type_of(KINDS[data[0] % len(KINDS) if data else 0])
+    replica, peer = kind("here"), kind()
+    try:
+        delta = methods.change(replica, methods.decode_call(data[1:]), 1)
+        peer.merge(kind.from_bytes(delta.to_bytes()))
+    finally:
+        assert peer == replica
+
+
+def take_records(data: bytes) -> None:
+    """Merge changes and copies, as they come from a peer or the log."""
+    store = ObjectStore("here", ObjectLimits())
+    for record in decode_records(data):
+        if isinstance(record, Run):
+            for number, change in enumerate(record.changes, record.first):
+                store.learn(record.actor, number, change)
+        else:
+            finish(store.merge_copy(*finish(read_copy([record]))))
+
+
+def record_samples() -> list[bytes]:
+    """Return the changes and a copy of an object of each type."""
+    samples = []
+    for kind, calls in CALLS.items():
+        store = ObjectStore("there", ObjectLimits())
+        made = [finish(store.update("x", kind, methods.Call((), method, (*args,), {}), 1)) for method, *args in calls]
+        samples += [[Run("there", 1, [*filter(None, made)])], [*store.freeze({})]]
+    return [*map(msgspec.msgpack.encode, samples)]

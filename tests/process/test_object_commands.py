@@ -1,0 +1,55 @@
+"""Objects on real processes, through the command line."""
+
+import json
+
+import pytest
+
+from aegis_replication.cli import endings
+from aegis_replication.cli.main import main
+from aegis_replication.verify.plan import Fault
+from aegis_replication.verify.run import VerifyPlan, verify
+
+
+def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_of, capfd):
+    def crdt(*words: str, code: int = endings.OK) -> str:
+        ended = main(["crdt", *words, "--endpoints", cluster.endpoints, "--timeout", "60"])
+        out, err = capfd.readouterr()
+        assert ended == code, err
+        return out.strip()
+
+    cluster, large = cluster_of(), "x" * 100_000
+    cluster.nodes["n3"].start()
+    assert crdt("inc", "visits", "5") == "5"
+    for words in (
+        "add cart tea",
+        "add cart 7 --json",
+        "remove cart tea",
+        "set prices 4 --key tea --json",
+        "set open true --type EWFlag",
+        f"set motto {large}",
+    ):
+        crdt(*words.split())
+    for words in ("add visits tea", "inc cart --type PNCounter", "set prices 4", "set open maybe", "add cart { --json"):
+        crdt(*words.split(), code=endings.USAGE)
+    crdt("get", "nothing", code=endings.NOT_FOUND)
+
+    cluster.nodes["n3"].kill()
+    cluster.start()
+    assert crdt("inc", "visits", "-2", "--node", "n3", "--consistency", "all") == "3"
+
+    values = [crdt("get", name, "--node", "n1", "--consistency", "all") for name in ("cart", "prices", "open", "motto")]
+    assert values == ["[7]", '{"tea":4}', "true", large]
+    assert len(json.loads(crdt("show", "-o", "json"))) == 5
+    assert {row["value"] for row in json.loads(crdt("show", "visits", "-o", "json")) if not row["error"]} == {3}
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("all_nodes_copied")
+async def test_objects_become_equal_after_a_cut_and_a_kill_of_all(tmp_path):
+    schedule = [Fault("partition", 0.5, 2.5, 0, 1, False, "isolated"), Fault("kill", 1.5, 0.2, 1, 2, False, "all")]
+    plan = VerifyPlan(seconds=4.0, faults=("kill", "partition"), workload="crdt")
+
+    report, _ = await verify(plan, tmp_path / "cluster", print, faults=schedule)
+
+    assert report.is_good, report.why
+    assert report.converged
