@@ -34,10 +34,12 @@ from aegis_replication.errors import (
 from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMeta, decode_entry, make_entry
 from aegis_replication.security.permissions import Permissions
 from aegis_replication.security.rights import Rights
+from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, two_phase
 from aegis_replication.state_machine.catalog import catalog_machine, shard_machine
 from aegis_replication.state_machine.member_programs import Program, describe_commands
+from aegis_replication.state_machine.splitting import Split
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -91,6 +93,7 @@ ORDERS = {
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),
     wire.ACCESS: (access.decode_access, samples_of(access.AccessRequest)),
     wire.BACKUP: (wire.decode_backup_read, samples_of(tuple[int, int, int])),
+    wire.SHARD_BACKUP: (decode_backup_request, samples_of(BackupRequest)),
     wire.READ: (wire.decode_read, [wire.encode_read(5, QUERIES[0])]),
 }
 REQUESTS = {wire.COMMAND: COMMANDS, wire.QUERY: QUERIES} | {kind: each[1] for kind, each in ORDERS.items()}
@@ -173,7 +176,7 @@ def _backup_with(description: bytes) -> bytes:
 
 
 def _backup(data: bytes) -> None:
-    assert [*BackupReader("file", files=OneFile(data)).pieces()] == [b"piece"]
+    BackupReader("file", files=OneFile(data)).verify()
 
 
 def _state(machine: Any, pieces: Sequence[bytes]) -> tuple[Callable[[bytes], Any], list[bytes]]:
@@ -182,10 +185,11 @@ def _state(machine: Any, pieces: Sequence[bytes]) -> tuple[Callable[[bytes], Any
 
 
 def _shard_pieces() -> list[bytes]:
-    """Return the state of a shard with a session, a key, a lock and the record of a commit."""
+    """Return the state of a shard that has split, with a session, a key, a lock and the record of a commit."""
     machine, session, part = shard_machine(), b"s" * 16, commands.Batch((commands.Put(b"k", b"v"),))
     asked = (
         None,
+        Split("range", b"x"),
         two_phase.Commit(b"c" * 28, part, (2,)),
         commands.Increment(b"k"),
         two_phase.Prepare(b"p" * 28, part),
@@ -198,7 +202,8 @@ def _shard_pieces() -> list[bytes]:
 SNAPSHOT = _snapshot_with(encode(META))
 DESCRIPTION = msgspec.json.encode(BackupHead("c", "n1", 1, META.term, META.index, 0, len(SNAPSHOT), "0.1.0"))
 RECORD = records.join_record(records.pack_header(0, 0, 2, 0, 0, 0, bytes(70), crc32(bytes(70)))[0], bytes(70))
-VALUES = json.loads((Path(__file__).parents[1] / "golden" / "values-1.json").read_text())
+GOLDEN = Path(__file__).parents[1] / "golden"
+VALUES = json.loads((GOLDEN / "values-1.json").read_text())
 
 # --- settings ---
 
@@ -263,7 +268,10 @@ DECODERS = {
         _state(catalog_machine(), [next(catalog_machine().freeze()), samples_of(Catalog)[0]]),
     ),
     "backup-file": one_of(
-        ON_DISK, (_backup, [_backup_with(DESCRIPTION)]), (lambda data: _backup(_backup_with(data)), [DESCRIPTION])
+        ON_DISK,
+        (_backup, [_backup_with(DESCRIPTION)]),
+        (lambda data: _backup(_backup_with(data)), [DESCRIPTION]),
+        (_backup, [(GOLDEN / "shards-2.backup").read_bytes()]),
     ),
     "crdt-delta": Decoder(
         Delta.from_bytes,

@@ -64,6 +64,8 @@ async def test_a_user_works_within_its_prefixes_and_nowhere_else(shards: int | N
             price = await tx.get("p/tea")
             for number in range(8):
                 await tx.put(f"o/{number}", price.value)
+        if shards:
+            await aegis.Cluster(root).split(2)
         await shop.put("o/all", "1", consistency="all")
 
         assert len([each async for each in shop.scan(prefix="o/")]) == await shop.count(prefix="o/") == 9

@@ -149,7 +149,7 @@ class ShardState(Participant):
         if (kind, format_version) != (self.kind, _FORMAT_WITH_GENERATION):
             stream, generation, count = chain([first], stream), 1, 0
         kept = []
-        for piece in islice(stream, count):
+        for _, piece in zip(range(count), stream):
             kept.append(bytes(piece))
             yield
         yield from super().restore_in_steps(stream)
