@@ -14,6 +14,7 @@ from aegis_replication import LocalCluster, Sharding
 from aegis_replication.cli import endings
 from aegis_replication.client.settlements import Settlements
 from aegis_replication.cluster import Cluster
+from aegis_replication.crdt import PNCounter
 from aegis_replication.engine.replica import Replica
 from aegis_replication.errors import DiskFailed
 from aegis_replication.offline import recovering_shards
@@ -104,6 +105,21 @@ def test_a_survivor_that_has_seen_half_of_a_split_keeps_all_keys(aegis, tmp_path
 
     assert len(groups) == (3 if lagging == "shard" else 2)
     assert run(read_and_write(tmp_path, "n3")) == KEYS
+
+
+def test_survivors_keep_their_objects(aegis, tmp_path):
+    async def count_one(*names, **options):
+        async with started(tmp_path, *names, **options) as db:
+            await at_rest(db)
+            await db.crdt("visits", PNCounter, node="n2").increment()
+            await db.backup(tmp_path / "backup", overwrite=True)
+            return await db.crdt("visits", PNCounter, node="n2").value(consistency="all")
+
+    run(count_one("n1", "n2", shards=1))
+
+    assert recover(aegis, "n2").code == endings.OK
+
+    assert run(count_one("n2")) == 2
 
 
 def test_recovery_names_what_no_survivor_holds(aegis, tmp_path):

@@ -51,6 +51,7 @@ def backup(
 
     The leader saves a snapshot, and it is fetched at the pace of this side; the cluster goes on meanwhile. FILE appears
     when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
+    A backup holds no CRDT objects.
 
     Parameters
     ----------
@@ -78,6 +79,8 @@ def backup(
     else:
         with report(f"{file} is written"):
             print_record({"path": str(file), **msgspec.structs.asdict(head)}, format.output)
+        return
+    say("  It holds all that was acknowledged before, except CRDT objects.")
 
 
 @restore_app.default
@@ -94,7 +97,7 @@ def restore(
 ) -> None:
     """Found a new cluster from a backup: the data directory of its first node; the others join it.
 
-    Nothing is ever restored over existing data. Clients' sessions come along, members and leases don't.
+    Nothing is ever restored over existing data. Clients' sessions come along, members, leases and objects don't.
 
     Parameters
     ----------

@@ -64,5 +64,6 @@ def _warn(plan: ShardRecovery) -> None:
         say("  A transaction over shards may be left half done where one of them loses writes. No lock stays.")
     if plan.groups[0].state != "complete":
         say("  The last changes of users, tokens and the settings for shards may be lost.")
+    say("  The survivors keep their CRDT objects; changes that only lost nodes had are gone.")
     say("  Entries that were never acknowledged may become part of the state.")
     say("  Stop all other nodes, and never start their directories again: move them away.")
