@@ -128,6 +128,23 @@ async def test_a_split_waits_for_prepared_transactions(cluster, db):
 
 
 @story
+async def test_a_split_behind_a_stuck_lock_holds_up_no_other_transaction(cluster, db):
+    cluster.split(b"m")
+    cluster.split(b"x")
+    cluster.delays = (Commit,)
+    stuck = await begun(add(db, "a", "z"))
+    cluster.delays, cluster.drops = (), lambda source, target, group, message: group == 4
+
+    cluster.manage(SplitShard(2, 2, b"g"))
+    cluster.pass_time(100)
+
+    assert await add(db, "b", "n")
+    assert cluster.overview.splitting == (2,)
+    stuck.cancel()
+    await asyncio.gather(stuck, return_exceptions=True)
+
+
+@story
 async def test_a_transaction_that_read_before_a_split_commits_after_it(cluster, db):
     await add(db, "a", "z")
 

@@ -139,4 +139,5 @@ def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
 
     shown = json.loads(aegis("shard", "map", "-o", "json"))
     assert ([row["start"] for row in shown["shards"]], shown["sharding"]["split_bytes"]) == (["", "m", "b"], 2**20)
+    assert [line.split()[-1] for line in aegis("shard", "map").splitlines()[:4]] == ["key", "-", "b", "m"]
     assert [json.loads(line)["key"] for line in aegis("export").splitlines()] == [*"abz"]
