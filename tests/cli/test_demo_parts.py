@@ -7,12 +7,15 @@ import socket
 import stat
 import sys
 import unicodedata
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from aegis_replication import processes
 from aegis_replication.cli.demo import _failures
+from aegis_replication.demo import playground
 from aegis_replication.demo.check import Proof, _count_lost
 from aegis_replication.demo.cluster import demo_cluster
 from aegis_replication.demo.control import Control, ask_running, read_state, runtime_directory, with_other_demo_nodes
@@ -125,6 +128,26 @@ def test_leaders_are_listed_once_a_term_with_the_silence_before_them():
     assert seen[1].silent_ms == pytest.approx(400.0)
 
 
+def test_a_leader_that_is_gone_before_the_watch_sees_it_is_waited_for_again():
+    cluster, roles = FakeCluster(), iter([answer("follower", 2), answer("leader", 3)])
+    cluster.wait_leader = lambda: cluster.answers.update(n1=next(roles))
+    watch = Watch(cluster)
+
+    assert watch.wait_leader().term == 3
+    watch.stop()  # as after a start that failed: its thread never ran
+
+
+async def test_the_playground_counts_the_writes_that_its_probe_misses(monkeypatch):
+    database = AsyncMock(**{"get.return_value": None, "increment.side_effect": [1, 2, 1, EOFError]})
+    monkeypatch.setattr(playground, "connect", lambda _: nullcontext(database))
+    demo = playground.Playground(Mock(), print, print)
+
+    with pytest.raises(EOFError):
+        await demo._probe()
+
+    assert demo._lost == 2
+
+
 def test_flushes_of_killed_processes_are_counted_too():
     cluster = FakeCluster()
     watch = Watch(cluster)
@@ -155,6 +178,13 @@ def test_plain_progress_says_tenths_but_not_too_often():
     ]
 
 
+@pytest.fixture
+def no_other_demo(monkeypatch):
+    """Take all ports for free: the demo of another test may start at any moment."""
+    monkeypatch.setattr("aegis_replication.demo.cluster._is_free", lambda port: True)
+
+
+@pytest.mark.usefixtures("no_other_demo")
 def test_a_demo_remembers_its_ports_and_refuses_other_directories(tmp_path):
     first = demo_cluster(tmp_path / "demo", nodes=3)
     again = demo_cluster(tmp_path / "demo", nodes=3)
@@ -171,6 +201,7 @@ def test_a_demo_remembers_its_ports_and_refuses_other_directories(tmp_path):
         demo_cluster(tmp_path / "new", nodes=2)
 
 
+@pytest.mark.usefixtures("no_other_demo")
 def test_a_demos_ports_for_probes_are_beside_the_others(tmp_path):
     without = demo_cluster(tmp_path / "demo", nodes=3)
     with_ports = demo_cluster(tmp_path / "demo", nodes=3, http=True)

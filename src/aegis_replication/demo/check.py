@@ -87,6 +87,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
         progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
         watch.start()
         await _start(cluster)
+        await asyncio.to_thread(watch.wait_leader)
         records = list(unicode_records())
         load = _Load(cluster, records, progress)
         async with _client(cluster) as database:
@@ -96,6 +97,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
             proof.writes_per_second = round(proof.acknowledged / load.seconds, 1)
             await asyncio.to_thread(cluster.wait_caught_up)
             proof.lost = await load.count_lost(database, "reading back")
+        await asyncio.to_thread(watch.wait_leader)
         progress.say(f"  killing all {len(cluster.nodes)} nodes at once (SIGKILL), and starting them from their disks")
         await asyncio.to_thread(cluster.kill_all)
         await _start(cluster)
@@ -103,7 +105,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
             proof.lost_after_restart = await load.count_lost(database, "reading again")
             holders = await trial.take_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}
         await asyncio.to_thread(cluster.wait_caught_up)
-        await asyncio.to_thread(watch.look)
+        await asyncio.to_thread(watch.wait_leader)
     finally:
         await asyncio.to_thread(watch.stop)
     _take_figures(proof, watch, cluster.nodes)

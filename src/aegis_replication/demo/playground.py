@@ -53,8 +53,7 @@ class Playground:
             await asyncio.to_thread(self._cluster.wait_leader)
             if self._cluster.sharding:
                 await asyncio.to_thread(self._cluster.wait_at_rest)
-            await asyncio.to_thread(self._watch.look)
-            first = self._watch.leaders[-1]
+            first = await asyncio.to_thread(self._watch.wait_leader)
             self._on_ready(first.node, first.term, time.monotonic() - began)
             self._watch.start()
             probe = asyncio.create_task(self._probe())
@@ -141,6 +140,7 @@ class Playground:
                     self._tell(
                         f"{PROBE_KEY.decode()} is {count} where {expected} were acknowledged: please report this"
                     )
+                    self._lost += max(0, expected - count)
                     expected = count
                 self._acknowledged += 1
                 self._stall_seconds = max(self._stall_seconds, time.monotonic() - asked)

@@ -37,6 +37,7 @@ class Watch:
         self._clock = clock
         self._began = clock()
         self._heard = self._began  # when a leader last said that it leads
+        self._noting = threading.Lock()  # callers look too, beside the thread
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="watch", daemon=True)
         # Each new (term, node), in the order seen.
@@ -51,7 +52,14 @@ class Watch:
     def stop(self) -> None:
         """Ask no more."""
         self._ended.set()
-        self._thread.join(timeout=10.0)
+        if self._thread.is_alive():
+            self._thread.join(timeout=10.0)
+
+    def wait_leader(self) -> Leadership:
+        """Wait until a node leads and is in `leaders`, and return its entry. Raises Unavailable if none leads."""
+        while not self.look():
+            self._cluster.wait_leader()
+        return self.leaders[-1]
 
     @property
     def flushes(self) -> int:
@@ -63,8 +71,8 @@ class Watch:
             self.look()
             self._ended.wait(POLL_SECONDS)
 
-    def look(self) -> None:
-        """Ask every node once."""
+    def look(self) -> bool:
+        """Ask every node once, and return whether one leads."""
         processes = {name: node.process for name, node in self._cluster.nodes.items()}
         answers = self._cluster.status()
         leading: list[tuple[int, NodeId]] = []
@@ -77,7 +85,9 @@ class Watch:
             if group["role"] == "leader":
                 leading.append((group["term"], name))
         if leading:
-            self._saw(*max(leading))
+            with self._noting:
+                self._saw(*max(leading))
+        return bool(leading)
 
     def _saw(self, term: int, node: NodeId) -> None:
         now = self._clock()
