@@ -67,6 +67,9 @@ $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
+# The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
+test test-long: export PYTHONHASHSEED ?= 0
+
 test: install ## the tests of every change; TESTS=tests/paper for a part
 	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
 

@@ -7,15 +7,26 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
-from hypothesis import settings
+import steady_time
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication.storage.directory import DirectoryStorage
 
-# Time is never a test's verdict, and a failure prints what reproduces it. `make laws` draws many more examples. Where
-# CI is set, the profile that hypothesis loads there is this one's parent: every run draws the same examples.
-settings.register_profile("aegis", deadline=None, print_blob=True, max_examples=50)
+# Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
+settings.register_profile(
+    "aegis",
+    deadline=None,
+    print_blob=True,
+    max_examples=50,
+    derandomize=True,
+    database=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
 settings.load_profile("aegis")
+
+steady_time.install()
 
 # With Python's own thresholds a process spends much of its time on visits to objects that are still in use.
 gc.set_threshold(50_000, 10, 10)
@@ -76,6 +87,12 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
     with collector.path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_sessionstart() -> None:
+    """Keep hypothesis from drawing the constants of imported modules, which differ with the tests that ran before."""
+    if settings().derandomize:
+        providers._get_local_constants = lambda: providers._local_constants
 
 
 def pytest_collection_finish() -> None:

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication import __version__
 from aegis_replication.cluster import Cluster, ClusterConfig, ClusterState, NodeStatus
@@ -77,14 +78,14 @@ async def test_nodes_come_and_go(aegis_cluster: LocalCluster) -> None:
     with pytest.raises(UnknownMember, match="n9 is no member"):
         await cluster.drain("n9")
     with pytest.raises(ChangeRefused, match="max_nodes = 2"):
-        await Cluster(cluster.client, ClusterConfig(max_nodes=2)).add("n4", "127.0.0.1:1")
+        await Cluster(cluster.client, ClusterConfig(max_nodes=2)).add("n4", NOBODY)
 
 
 async def test_adding_the_last_node_that_fits_can_be_repeated(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), ClusterConfig(max_nodes=4))
-    await cluster.add("n4", "127.0.0.1:1", voter=False, wait=False)
+    await cluster.add("n4", NOBODY, voter=False, wait=False)
 
-    again = await cluster.add("n4", "127.0.0.1:1", voter=False, wait=False)
+    again = await cluster.add("n4", NOBODY, voter=False, wait=False)
 
     assert (again.id, again.role) == ("n4", "learner")
 

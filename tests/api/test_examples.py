@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import steady_time
 
 ROOT = Path(__file__).parents[2]
 LAST = {
@@ -26,7 +27,7 @@ LAST = {
 def test_example_runs_and_fits_a_page(name: str) -> None:
     path = ROOT / "examples" / name
 
-    ended = subprocess.run([sys.executable, str(path)], capture_output=True, text=True, check=False)
+    ended = subprocess.run([sys.executable, steady_time.__file__, path], capture_output=True, text=True, check=False)
 
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.splitlines()[-1] == LAST[name]

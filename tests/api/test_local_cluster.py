@@ -143,7 +143,7 @@ async def test_a_directory_of_another_size_is_refused(tmp_path: Path) -> None:
 
 async def test_without_most_directories_the_reason_is_told(tmp_path: Path) -> None:
     async with LocalCluster(3, directory=tmp_path) as cluster:
-        await cluster.client().put("k", "v")
+        await cluster.client().put("k", "v", consistency="all")
     for name in ("n1", "n2"):
         (tmp_path / name).rename(tmp_path / f"{name}-unmounted")
 

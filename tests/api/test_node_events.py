@@ -155,6 +155,8 @@ def test_a_blocking_program_reads_with_a_plain_for() -> None:
         reader.start()
         for number in range(10):
             db.put(f"k{number}", "v")
+        while not any(isinstance(event, SnapshotMade) for event in got):  # a thread saves it
+            db.get("k0")
     reader.join(60)
 
-    assert any(isinstance(event, SnapshotMade) for event in got)
+    assert not reader.is_alive()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import steady_time
 from free_ports import addresses
 
 import aegis_replication as aegis
@@ -58,7 +59,7 @@ async def test_probes_find_the_pages_of_an_embedded_node() -> None:
         with urllib.request.urlopen(f"http://{address}{path}", timeout=60.0) as answer:
             return answer.read().decode()
 
-    async with aegis.open(http="127.0.0.1:0") as db:
+    async with aegis.open(http=addresses(1)[0]) as db:
         await db.put("k", "v")
         address = db.http_address
         ready = await asyncio.to_thread(ask, "/readyz?verbose")
@@ -286,6 +287,13 @@ async def test_a_failed_start_on_a_thread_is_an_error_here_and_ends_the_thread(t
     assert "aegis-n1" not in {thread.name for thread in threading.enumerate()}
 
 
+@pytest.fixture
+def stalls_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the event loop's clock go on while the loop is blocked."""
+    monkeypatch.setattr(steady_time, "WORK_SECONDS_MAX", 0.3)
+
+
+@pytest.mark.usefixtures("stalls_count")
 async def test_a_lone_node_on_a_busy_loop_counts_its_late_turns_and_warns_of_no_election(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -299,6 +307,7 @@ async def test_a_lone_node_on_a_busy_loop_counts_its_late_turns_and_warns_of_no_
         assert "an election may follow" not in caplog.text
 
 
+@pytest.mark.usefixtures("stalls_count")
 async def test_where_an_election_may_follow_a_busy_loop_that_is_said_once_with_the_cure(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -306,7 +315,7 @@ async def test_where_an_election_may_follow_a_busy_loop_that_is_said_once_with_t
         await cluster.client().put("k", "v")
         nodes = cluster.nodes.values()
 
-        while min(node.slow_turns for node in nodes) < 3:
+        while min(node.slow_turns for node in nodes) < 3 or "an election may follow" not in caplog.text:
             time.sleep(0.3)  # noqa: ASYNC251
             await asyncio.sleep(0.001)
 

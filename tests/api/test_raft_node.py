@@ -42,12 +42,10 @@ class Counter(StateMachine):
 
 
 @asynccontextmanager
-async def three(cluster: str, *, stall_ms: int = 1000, **options: Any) -> AsyncIterator[list[RaftNode]]:
-    """Nodes that go on leading through a stall: RaftNode proposes once, so that a new leader would end a test."""
-    calm = {"election_timeout": (stall_ms, stall_ms + 500), "heartbeat_interval": 20}
+async def three(cluster: str, **options: Any) -> AsyncIterator[list[RaftNode]]:
+    """Run three nodes in memory."""
     nodes = [
-        RaftNode(RaftConfig(node_id=each, peers=[1, 2, 3], **calm), "memory", cluster=cluster, **options)
-        for each in (1, 2, 3)
+        RaftNode(RaftConfig(node_id=each, peers=[1, 2, 3]), "memory", cluster=cluster, **options) for each in (1, 2, 3)
     ]
     for node in nodes:
         await node.start()
@@ -86,14 +84,9 @@ async def test_the_readmes_form_works() -> None:
     for node in nodes:
         await node.start()
 
-    while True:  # with timeouts this short, a busy machine may cost a leader its leadership
-        leader, _ = await led(nodes)
-        try:
-            version = await leader.propose(Put(b"key", b"value"))
-            found = await leader.read(Get(b"key"))
-            break
-        except (NotLeader, OutcomeUnknown, Unavailable):
-            pass
+    leader, _ = await led(nodes)
+    version = await leader.propose(Put(b"key", b"value"))
+    found = await leader.read(Get(b"key"))
 
     assert found == Item(b"value", version)
     assert leader.term >= 1
@@ -126,7 +119,7 @@ async def test_methods_of_a_users_machine_are_proposed_with_their_arguments() ->
 
 
 async def test_many_proposals_are_on_their_way_at_once() -> None:
-    async with three("many", stall_ms=4000) as nodes:  # all proposals begin in one turn of the event loop
+    async with three("many") as nodes:
         leader, _ = await led(nodes)
 
         totals = await asyncio.gather(*(leader.propose(Increment(b"n")) for _ in range(2000)))
@@ -175,8 +168,7 @@ async def test_a_storage_object_is_taken_as_it_is() -> None:
 
 async def test_three_nodes_reach_each_other_over_tcp(tmp_path: Path) -> None:
     peers = dict(zip((1, 2, 3), addresses(3)))
-    calm = {"election_timeout": (1000, 1500), "heartbeat_interval": 20}
-    nodes = [RaftNode(RaftConfig(each, peers, **calm), tmp_path / str(each), cluster="tcp") for each in (1, 2, 3)]
+    nodes = [RaftNode(RaftConfig(each, peers), tmp_path / str(each), cluster="tcp") for each in (1, 2, 3)]
     for node in nodes:
         await node.start()
     leader, _ = await led(nodes)

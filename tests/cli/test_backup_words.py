@@ -5,6 +5,7 @@ import re
 from random import Random
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.cli import endings
 from aegis_replication.local import LocalCluster
@@ -28,7 +29,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory):
 
 @pytest.mark.parametrize("words", [("backup",), ("snapshot", "save")])
 def test_a_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp_path, words):
-    ran = aegis(*words, str(tmp_path / "b"), "--endpoints", "127.0.0.1:1", "--timeout", "0.5")  # not an hour
+    ran = aegis(*words, str(tmp_path / "b"), "--endpoints", NOBODY, "--timeout", "0.5")  # not an hour
 
     assert ran.code == endings.UNAVAILABLE, ran.err
     assert not list(tmp_path.iterdir())

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from free_ports import NOBODY, addresses
 
 from aegis_replication.errors import LimitExceeded, Refused
 from aegis_replication.ids import NodeId
@@ -107,12 +108,12 @@ class World:
             transport = self.network.transport(own, peers, queue_bytes=queue_bytes)
             await transport.start(heard)
         else:
-            listen = self.addresses.get(node, "127.0.0.1:0")
+            listen = self.addresses.get(node) or addresses(1)[0]  # kept for a node that returns
             transport = PEER_TRANSPORTS[self.kind](own, {}, listen=listen, random=Random(7), queue_bytes=queue_bytes)
             await transport.start(heard)
             self.addresses[node] = transport.address
             # A port that nobody listens on stands for peers that aren't started yet.
-            transport.set_peers({peer: self.addresses.get(peer, "127.0.0.1:1") for peer in peers})
+            transport.set_peers({peer: self.addresses.get(peer, NOBODY) for peer in peers})
             for other in self.running.values():
                 if node in other._peers:
                     other.set_peers({**other._peers, node: transport.address})

@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, settings
 # `--hypothesis-profile=laws`; without it the profile of tests/conftest.py.
 settings.register_profile(
     "laws",
+    settings.get_profile("default"),
     deadline=None,
     print_blob=True,
     max_examples=int(os.environ.get("LAW_EXAMPLES", "10000")),

@@ -68,13 +68,13 @@ def test_a_full_disk_costs_lines_and_nothing_else(monkeypatch: pytest.MonkeyPatc
     writer = LineWriter(7, note)
 
     writer.put("lost")
-    writer.flush()
+    writer.flush(60.0)
     room[0] = 3
     writer.put("cut")
-    writer.flush()
+    writer.flush(60.0)
     room[0] = 100
     writer.put("whole")
-    writer.flush()
+    writer.flush(60.0)
 
     assert b"".join(written) == b"cut\nwhole\n2 dropped\n"
 

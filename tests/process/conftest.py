@@ -122,6 +122,7 @@ class Load:
         self._random = Random(seed)
         self._tasks = tasks
         self._ending = False
+        self._ended = asyncio.Event()
         self.written: dict[bytes, bytes] = {}
         # By task: what the number must hold at least and at most (a write of unknown outcome leaves both open).
         self.least = [0] * tasks
@@ -133,9 +134,12 @@ class Load:
 
     async def run(self) -> None:
         """Until `end`."""
-        async with asyncio.TaskGroup() as group:
-            for task in range(self._tasks):
-                group.create_task(self._write(task))
+        try:
+            async with asyncio.TaskGroup() as group:
+                for task in range(self._tasks):
+                    group.create_task(self._write(task))
+        finally:
+            self._ended.set()
 
     def end(self) -> None:
         """Begin nothing new."""
@@ -178,7 +182,9 @@ class Load:
             await asyncio.sleep(0.01)
 
     async def find_lost(self) -> list[str]:
-        """What was acknowledged and isn't there, by linearizable reads."""
+        """End the load, and return what was acknowledged and isn't there, by linearizable reads."""
+        self.end()
+        await self._ended.wait()  # a write under way would change a count between the read and the comparison
         keys = sorted(self.written)
         lost = list(self.troubles)
         for first in range(0, len(keys), 500):

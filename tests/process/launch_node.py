@@ -1,5 +1,7 @@
 """Runs `aegis` with test-only changes, named in AEGIS_TEST_NODE: the production code has no switch for them.
 
+calm                a node that is slow for seconds is not taken for dead, so only a test changes the leader;
+                    the first election, and the one after a kill, are as quick as ever
 power-cut           what was written reaches the file only when it is flushed, so a killed process loses the rest, as a
                     machine without power does; kill -9 alone proves nothing, since the system keeps what was written
 aside               flushes go to the helper process from the start
@@ -8,6 +10,7 @@ full-disk           no write finds room while a file "full-n1" lies beside the d
 reply-before-flush  a mistake: writes count as flushed when they aren't
 """
 
+import asyncio
 import errno
 import os
 import sys
@@ -16,8 +19,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from aegis_replication.cli.main import main
+from aegis_replication.consensus.replica_state import ReplicaState
+from aegis_replication.node import Node
 from aegis_replication.storage import directory, flush, flush_policy
 from aegis_replication.storage.files import Mode, RealFiles
+from aegis_replication.transport import accepted_peer, dialed_peer
+
+CALM_MS = 5000  # the election timeout of calm nodes
 
 
 class PowerCutFiles(RealFiles):
@@ -96,6 +104,27 @@ class PowerCutFiles(RealFiles):
             self._held.pop(path, None)
 
 
+def stay_calm() -> None:
+    least = os.environ.setdefault("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", str(CALM_MS))
+    os.environ["AEGIS_RAFT__ELECTION_TIMEOUT_MAX"] = str(int(least) + 150)
+    accepted_peer.PEER_SILENCE_MAX = dialed_peer.PEER_SILENCE_MAX = 120
+    draw, drain = ReplicaState.draw_election_deadline, Node.drain
+
+    def draw_early_without_leader(state: ReplicaState) -> float:
+        has_heard_leader = state.leader is not None and state.heard_ms == state.now_ms
+        return draw(state) if has_heard_leader else state.now_ms + state.random.uniform(150, 300)
+
+    async def drain_while_others_run(node: Node) -> bool:
+        """Drain, but don't wait out the long timeouts when all nodes are stopped at once."""
+        draining = asyncio.ensure_future(drain(node))
+        while not (await asyncio.wait([draining], timeout=0.05))[0]:
+            if not node.peer_transport.connected():
+                return False
+        return draining.result()
+
+    ReplicaState.draw_election_deadline, Node.drain = draw_early_without_leader, drain_while_others_run
+
+
 def cut_power() -> None:
     directory.RealFiles = PowerCutFiles
     request = flush.HelperProcess.request
@@ -170,9 +199,13 @@ def reply_before_flush() -> None:
         write(storage, writes, durable=False)
 
     directory.DirectoryStorage.write = write_only
+    # A mark in a quiet moment would flush after all, and so would the helper of a disk that seems slow.
+    directory.DirectoryStorage.mark = lambda storage, durable=True: None
+    flush_policy.FlushPolicy.record = lambda policy, elapsed_ms: None
 
 
 CHANGES = {
+    "calm": stay_calm,
     "power-cut": cut_power,
     "aside": flush_aside,
     "failing-disk": fail_on_demand,

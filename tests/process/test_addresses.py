@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import pytest
+from waiting import start_all
 
 from aegis_replication.cli import endings
 from aegis_replication.client.client import connect
@@ -18,10 +19,8 @@ HUNG_SECONDS = 60.0
 
 @pytest.fixture
 def cluster(cluster_of) -> LocalProcesses:
-    made = cluster_of()
-    made.start()
-    made.wait_leader()
-    made.wait_caught_up()
+    made = cluster_of(changed="calm")
+    start_all(made)
     return made
 
 
@@ -72,6 +71,8 @@ def test_a_node_that_moved_is_found_by_one_that_is_told_its_old_address(cluster)
     old_fashioned.terminate()
     old_fashioned.start()
     wait_one_leader(cluster)
+
+    cluster.wait_caught_up()
 
     async def lead() -> None:
         async with connect(f"aegis://{cluster.endpoints}") as database:

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 
+import launch_node
 import pytest
 from copies import ORIGINAL
+from waiting import start_all, until
 
 from aegis_replication.cli import endings
 from aegis_replication.cli.main import main
@@ -28,9 +30,9 @@ Run = Callable[..., subprocess.CompletedProcess[bytes]]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalProcesses]:
-    with LocalProcesses(tmp_path_factory.mktemp("commands")) as cluster:
-        cluster.start()
-        cluster.wait_leader()
+    calm = {"launcher": [sys.executable, launch_node.__file__], "environment": {"AEGIS_TEST_NODE": "calm"}}
+    with LocalProcesses(tmp_path_factory.mktemp("commands"), **calm) as cluster:
+        start_all(cluster)
         yield cluster
 
 
@@ -65,19 +67,20 @@ def test_a_value_is_read_at_any_node_and_of_any_age(aegis):
     assert b"give seconds, 0.001 to 86,400" in nonsense.stderr
 
 
-def test_leases_are_switched_on_and_off_and_shown(aegis):
+def test_leases_are_switched_on_and_off_and_shown(aegis, cluster):
     before = aegis("cluster", "lease")
     on = json.loads(aegis("cluster", "lease", "on", "-o", "json").stdout)
     again = aegis("cluster", "lease", "on")
     read = aegis("kv", "put", "leased", "1"), aegis("kv", "get", "leased")
+    cluster.wait_caught_up()
     shown = json.loads(aegis("status", "-o", "json").stdout)
     off = json.loads(aegis("cluster", "lease", "off", "-o", "json").stdout)
 
     assert (before.returncode, before.stderr) == (0, b"aegis: leases are off\n")
-    assert on == {"lease": "on", "lease_ms": 150}
-    assert (again.returncode, again.stderr) == (0, b"aegis: leases are on: 150 ms\n")
+    assert on == {"lease": "on", "lease_ms": launch_node.CALM_MS}
+    assert (again.returncode, again.stderr) == (0, b"aegis: leases are on: %d ms\n" % launch_node.CALM_MS)
     assert read[1].stdout == b"1\n"
-    assert {node["lease_ms"] for node in shown["nodes"]} == {150}
+    assert {node["lease_ms"] for node in shown["nodes"]} == {launch_node.CALM_MS}
     assert off == {"lease": "off", "lease_ms": 0}
 
 
@@ -222,6 +225,7 @@ def test_a_cluster_of_another_name_is_refused(aegis):
 
 def test_status_finds_all_nodes_from_one_of_them(aegis, cluster):
     one = cluster.nodes["n2"].client_address
+    cluster.wait_caught_up()
 
     shown = json.loads(aegis("status", "--endpoints", one, "-o", "json").stdout)
     table = aegis("status", "--endpoints", one)
@@ -314,7 +318,7 @@ def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
             "-c",
             f"{sys.executable} -m aegis_replication.cli.main export | head -c 10 > /dev/null; echo ${{PIPESTATUS[0]}}",
         ],
-        env={**os.environ, "AEGIS_ENDPOINTS": cluster.endpoints},
+        env={**os.environ, "AEGIS_ENDPOINTS": cluster.endpoints, "AEGIS_TIMEOUT": str(HUNG_SECONDS)},
         capture_output=True,
         timeout=HUNG_SECONDS,
         check=True,
@@ -331,6 +335,7 @@ def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
 def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
     """With some of the records; `make demo` loads them all."""
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 10_000))
+    monkeypatch.setattr("aegis_replication.demo.cluster._choose_ports", lambda nodes: free_ports(2 * nodes))
 
     code = main(("demo", "--check", "-o", "json", "--data", str(tmp_path / "data")))
 
@@ -366,6 +371,7 @@ def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
         proof.send_signal(number)
         code = proof.wait(HUNG_SECONDS)
         lines.wait_for("interrupted")
+        lines.reader.join(HUNG_SECONDS)
 
     assert code == endings.INTERRUPTED
     assert not [process for process in Path("/proc").glob("[0-9]*") if str(tmp_path) in command_line(process)]
@@ -386,7 +392,8 @@ class Lines:
         self.seen: list[str] = []
         assert process.stderr is not None
         self._stream = process.stderr
-        threading.Thread(target=self._read, daemon=True).start()
+        self.reader = threading.Thread(target=self._read, daemon=True)  # to be joined before the stream is closed
+        self.reader.start()
 
     def _read(self) -> None:
         for line in self._stream:
@@ -411,17 +418,18 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )
+    lines = Lines(demo)
     try:
-        lines = Lines(demo)
         assert demo.stdout is not None
         listed = b""
         while not listed.strip().endswith(b"]"):
-            listed += demo.stdout.readline()
+            listed += demo.stdout.readline() or pytest.fail("".join(lines.seen))
         nodes = json.loads(listed)
         reach = {"AEGIS_ENDPOINTS": ",".join(node["clients"] for node in nodes), "AEGIS_TIMEOUT": str(HUNG_SECONDS)}
         leader = next(node["node"] for node in nodes if node["role"] == "leader")
 
         assert none.returncode == endings.UNAVAILABLE
+        until("all nodes are well", lambda: run_aegis("status", **reach).returncode == 0)
         if nodes[0]["http"]:  # there is one where the extra is installed
             with urllib.request.urlopen(f"http://{nodes[0]['http']}/livez", timeout=HUNG_SECONDS) as page:
                 assert json.load(page)["node"] == nodes[0]["node"]
@@ -432,9 +440,10 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
         assert run_aegis("demo", "kill", leader, **own).returncode == endings.ERROR
         assert run_aegis("demo", "kill", "n9", **own).returncode == endings.ERROR
         started = run_aegis("demo", "start", leader, **own)
-        status = run_aegis("status", **reach)
-        assert (started.returncode, status.returncode) == (0, 0), (started.stderr, status.stderr)
-        assert f"started {leader}: it answers and follows n".encode() in started.stderr
+        assert started.returncode == 0, started.stderr
+        assert f"started {leader}: it answers".encode() in started.stderr
+        assert b" and follows n" in started.stderr or lines.wait_for(f"{leader} elected leader")
+        until("all nodes are well again", lambda: run_aegis("status", **reach).returncode == 0)
         second = run_aegis("demo", **own)
         assert second.returncode == endings.USAGE
         assert str(demo.pid).encode() in second.stderr
@@ -442,6 +451,7 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
         demo.send_signal(signal.SIGINT)
         with demo:
             code = demo.wait(HUNG_SECONDS)
+            lines.reader.join(HUNG_SECONDS)
 
     assert code == 0
     assert not list(tmp_path.glob("aegis-demo-*"))

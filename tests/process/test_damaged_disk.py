@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from copies import ORIGINAL
+from waiting import start_all
 
 from aegis_replication.client.client import connect
 from aegis_replication.demo.copies import compare_copies
@@ -42,12 +43,11 @@ def spoil(directory, indexes) -> None:
             file.write(bytes(byte ^ 0x5A for byte in before))
 
 
-def from_the_middle(*directories) -> list[int]:
-    """Three indexes that all of them hold, well before the end."""
+def early_indexes(*directories) -> list[int]:
+    """Three indexes that all of them hold, well before the end: damage in the last write is a torn write."""
     common = sorted(set.intersection(*(set(places_of_entries(each)) for each in directories)))
     assert len(common) > 20, f"only {len(common)} entries are in all logs"
-    middle = len(common) // 2
-    return [common[middle - 5], common[middle], common[middle + 3]]
+    return [common[7], common[12], common[15]]
 
 
 def group_of(cluster, name: str) -> dict:
@@ -60,6 +60,16 @@ def wait_for(cluster, name: str, is_so, what: str) -> dict:
         assert time.monotonic() < deadline, f"hung: {name} is not {what}: {group}; {cluster.nodes[name].last_words()}"
         time.sleep(0.05)
     return group
+
+
+def wait_at_work(cluster, name: str) -> None:
+    """Wait until a node has taken entries three times, so that the first thirty are not of its last write."""
+    applied = 0
+    for _ in range(3):
+        group = wait_for(
+            cluster, name, lambda group, past=applied: group.get("applied_index", 0) > past + 30, "at work"
+        )
+        applied = group["applied_index"]
 
 
 def wait_repaired(cluster, name: str, count: int) -> None:
@@ -75,16 +85,15 @@ def copies_equal_after_stop(cluster) -> bool:
 
 @pytest.mark.parametrize("victim", ["a follower", "the leader"])
 async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, loaded, victim):
-    cluster = cluster_of()
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm")
+    leader = await asyncio.to_thread(start_all, cluster)
     name = leader if victim == "the leader" else next(each for each in cluster.nodes if each != leader)
     node = cluster.nodes[name]
 
     async with loaded(cluster, 5) as load:
-        await load.wait_more(400)
+        await asyncio.to_thread(wait_at_work, cluster, name)
         await asyncio.to_thread(node.kill)
-        indexes = from_the_middle(node.directory)
+        indexes = early_indexes(node.directory)
         spoil(node.directory, indexes)
         with Inspection(node.directory) as inspection:
             damage = [finding for finding in inspection.verify() if finding.severity == DAMAGE]
@@ -96,7 +105,7 @@ async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, 
         lost = await load.find_lost()
 
     assert lost == []
-    assert [f"entry {index} of group 1" in finding.message for index, finding in zip(indexes, damage, strict=True)]
+    assert all(f"entry {index} of group 1" in finding.message for index, finding in zip(indexes, damage, strict=True))
     log = node.log_path.read_text()
     for index in indexes:
         assert f"entry {index}, damaged here, came whole from " in log
@@ -104,17 +113,14 @@ async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, 
 
 
 async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_both(cluster_of, loaded):
-    cluster = cluster_of()
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm")
+    await asyncio.to_thread(start_all, cluster)
     async with loaded(cluster, 6) as load:
         for name in cluster.nodes:
-            await asyncio.to_thread(
-                wait_for, cluster, name, lambda group: group.get("applied_index", 0) > 60, "at work"
-            )
+            await asyncio.to_thread(wait_at_work, cluster, name)
         await asyncio.to_thread(cluster.kill_all)
         first, second, third = (node.directory for node in cluster.nodes.values())
-        indexes = from_the_middle(first, second, third)
+        indexes = early_indexes(first, second, third)
         spoil(first, indexes)
         spoil(second, indexes)
         await asyncio.to_thread(cluster.start)
@@ -129,16 +135,15 @@ async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_b
 
 
 async def test_what_no_running_node_holds_whole_stops_writes_until_one_does(cluster_of):
-    cluster = cluster_of()
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm")
+    await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         for number in range(60):
-            await database.put(f"key/{number}", b"1" * 40)
+            await database.put(f"key/{number}", b"1" * 40, consistency="all")
         await asyncio.to_thread(cluster.wait_caught_up)
         await asyncio.to_thread(cluster.kill_all)
         (first, one), (second, two), (third, three) = cluster.nodes.items()
-        indexes = from_the_middle(one.directory, two.directory, three.directory)
+        indexes = early_indexes(one.directory, two.directory, three.directory)
         spoil(one.directory, indexes)
         spoil(two.directory, indexes)
 
@@ -149,7 +154,7 @@ async def test_what_no_running_node_holds_whole_stops_writes_until_one_does(clus
         )
         with pytest.raises(AegisError):
             await database.put("during", b"2", timeout=2.0)
-        still = group_of(cluster, first)
+        still = await asyncio.to_thread(wait_for, cluster, first, bool, "answering")
         await asyncio.to_thread(three.start)
         for name in (first, second):
             await asyncio.to_thread(wait_repaired, cluster, name, 3)
@@ -165,22 +170,21 @@ async def test_what_no_running_node_holds_whole_stops_writes_until_one_does(clus
 
 
 def aegis(cluster, *words: str) -> subprocess.CompletedProcess[str]:
-    own = {"AEGIS_ENDPOINTS": cluster.endpoints, "AEGIS_CLUSTER": "tests"}
+    own = {"AEGIS_ENDPOINTS": cluster.endpoints, "AEGIS_CLUSTER": "tests", "AEGIS_TIMEOUT": str(HUNG_SECONDS)}
     return ORIGINAL.run(*words, text=True, timeout=HUNG_SECONDS, **own)
 
 
 async def test_a_log_that_can_not_be_repaired_goes_aside_and_its_node_is_added_anew(cluster_of):
-    cluster = cluster_of()
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm")
+    leader = await asyncio.to_thread(start_all, cluster)
     name = next(each for each in cluster.nodes if each != leader)
     node = cluster.nodes[name]
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         for number in range(60):
-            await database.put(f"key/{number}", b"1" * 40)
+            await database.put(f"key/{number}", b"1" * 40, consistency="all")
         await asyncio.to_thread(cluster.wait_caught_up)
         await asyncio.to_thread(node.terminate)
-        segment, offset, _ = places_of_entries(node.directory)[from_the_middle(node.directory)[1]]
+        segment, offset, _ = places_of_entries(node.directory)[early_indexes(node.directory)[1]]
         path = node.directory / "log" / f"{segment:010}.wal"
         data = bytearray(path.read_bytes())
         data[offset - 600 : offset] = bytes(600)
@@ -217,8 +221,7 @@ async def test_a_damaged_snapshot_is_replaced_by_the_leaders(cluster_of, loaded)
     cluster = cluster_of()
     for node in cluster.nodes.values():
         node.environment["AEGIS_RAFT__SNAPSHOT_THRESHOLD"] = "200"
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    leader = await asyncio.to_thread(start_all, cluster)
     name = next(each for each in cluster.nodes if each != leader)
     node = cluster.nodes[name]
 

@@ -73,7 +73,9 @@ async def test_a_node_whose_volume_is_missing_begins_no_cluster_beside_the_data(
     peers = {place.name: place.peer_address for place in places}
     async with contextlib.AsyncExitStack() as stack:
         first, *_ = [await stack.enter_async_context(place.open(peers=peers)) for place in places]
-        await first.put("order/1", "paid")
+        while not all(row.incarnation for row in (await first.members()).members):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        await first.put("order/1", "paid", consistency="all")  # so all know which directory is n1's
         await first.close()
         places[0].path.rename(tmp_path / "unmounted")
 

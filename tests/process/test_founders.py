@@ -38,6 +38,7 @@ def watch(cluster: LocalProcesses, seconds: float) -> set[str | None]:
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         seen.update(status_of(node)["groups"]["1"]["leader"] for node in cluster.nodes.values())
+        time.sleep(0.05)
     return seen
 
 
@@ -60,8 +61,9 @@ async def test_a_majority_on_new_directories_elects_nobody_and_gives_way_when_th
     wiped = [cluster.nodes[name] for name in ("n1", "n2")]
     for node in wiped:
         node.directory.rename(node.directory.with_name(f"{node.directory.name}-away"))
-    for node in cluster.nodes.values():
-        await asyncio.to_thread(node.start)
+    cluster.nodes["n3"].start()
+    await asyncio.to_thread(status_of, cluster.nodes["n3"])  # founders wait only so long for one that is away
+    await asyncio.to_thread(cluster.start)
     said = [await asyncio.to_thread(wait_founding, node, "n3") for node in wiped]
     led = await asyncio.to_thread(watch, cluster, 3.0)
     groups = [(await asyncio.to_thread(status_of, node))["groups"]["1"] for node in wiped]

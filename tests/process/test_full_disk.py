@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from waiting import start_all
 
 from aegis_replication.client.client import connect
 from aegis_replication.errors import DiskFull, OutcomeUnknown
@@ -29,12 +30,10 @@ async def write_until_answered(database) -> None:
                 return await database.put("during", b"3", timeout=2.0)
 
 
-@pytest.mark.parametrize("changed", ["full-disk", "full-disk,aside"])
+@pytest.mark.parametrize("changed", ["calm,full-disk", "calm,full-disk,aside"])
 async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_there_is_room(cluster_of, changed):
     cluster = cluster_of(changed=changed)
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
-    await asyncio.to_thread(cluster.wait_caught_up)  # all three have started, not a majority only
+    await asyncio.to_thread(start_all, cluster)
     processes = {name: node.pid for name, node in cluster.nodes.items()}
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         await database.put("before", b"1")
@@ -44,7 +43,7 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
         with pytest.raises(DiskFull, match=r"takes no writes: .* is full .*: make room on it.*reads go on"):
             await write_until_answered(database)
         read = await database.get("before")
-        shown = cluster.status()
+        shown = cluster.status(timeout=HUNG_SECONDS)
         for name in cluster.nodes:
             make_room(cluster, name)
         await database.put("after", b"4")
@@ -56,10 +55,8 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
 
 
 async def test_a_leader_whose_disk_is_full_lets_another_lead_and_comes_back_by_itself(cluster_of):
-    cluster = cluster_of(changed="full-disk")
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
-    await asyncio.to_thread(cluster.wait_caught_up)
+    cluster = cluster_of(changed="calm,full-disk")
+    leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         await database.put("before", b"1")
 

@@ -12,6 +12,8 @@ import urllib.request
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
+from waiting import group_of, start_all, until
 
 from aegis_replication.cli import status as status_word
 from aegis_replication.cli.options import Format
@@ -31,7 +33,8 @@ def ask(node: NodeProcess, path: str) -> tuple[int, Any]:
         with urllib.request.urlopen(f"http://{node.http_address}{path}", timeout=HUNG_SECONDS) as response:
             return response.status, json.load(response)
     except urllib.error.HTTPError as answer:
-        return answer.code, json.load(answer)
+        with answer:
+            return answer.code, json.load(answer)
     except OSError as error:
         return 0, str(error)
 
@@ -74,29 +77,24 @@ async def test_a_node_is_ready_until_its_cluster_is_lost_and_again_after_its_ret
 
 async def test_a_leader_that_drains_says_so_before_it_is_gone(cluster_of):
     """It can't hand over: the others are paused. So it waits for them, and probes see that it is about to leave."""
-    cluster = cluster_of(http=True, options=("--log-level", "debug"))
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm", http=True, options=("--log-level", "debug"))
+    leader = await asyncio.to_thread(start_all, cluster)
     await asyncio.to_thread(wait, cluster.nodes[leader], "/readyz", 200)
     others = [node for name, node in cluster.nodes.items() if name != leader]
     for other in others:
         os.kill(other.pid, signal.SIGSTOP)
 
     os.kill(cluster.nodes[leader].pid, signal.SIGTERM)
-    draining: list[Any] = []
-    while (answer := await asyncio.to_thread(ask, cluster.nodes[leader], "/readyz"))[0]:
-        draining.append(answer)
+    await asyncio.to_thread(wait, cluster.nodes[leader], "/readyz", 503, "draining")
     for other in others:
         os.kill(other.pid, signal.SIGCONT)
 
-    assert any(status == 503 and "draining" in body["reasons"] for status, body in draining), draining
     assert cluster.nodes[leader].terminate() == 0
 
 
 async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsys):
-    cluster = cluster_of(http=True)
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm", http=True)
+    await asyncio.to_thread(start_all, cluster)
     for node in cluster.nodes.values():
         await asyncio.to_thread(wait, node, "/readyz", 200)
 
@@ -117,8 +115,7 @@ async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsy
 
 async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(cluster_of):
     cluster = cluster_of(http=True, count=1)
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
+    await asyncio.to_thread(start_all, cluster)
     node = cluster.nodes["n1"]
 
     status, versions = await asyncio.to_thread(ask, node, "/version")
@@ -127,7 +124,7 @@ async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(clus
         node.directory.with_name("n2"),
         client_address="127.0.0.1:0",
         peer_address="127.0.0.1:0",
-        peers={"n2": "127.0.0.1:7491"},
+        peers={"n2": NOBODY},
         http_address=node.http_address,
     )
     second.start()
@@ -135,7 +132,7 @@ async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(clus
 
     assert status == 200
     assert versions["aegis"]
-    assert f", http {node.http_address}, " in node.log_path.read_text()
+    until("the port is named", lambda: f", http {node.http_address}, " in node.log_path.read_text())
     assert code == 2
     assert f"node.http = '{node.http_address}': cannot listen there" in second.last_words()
 
@@ -160,7 +157,7 @@ async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, l
     cluster.start()
     node = cluster.nodes["n1"]
     await asyncio.to_thread(wait, node, "/readyz", 200)
-    term = cluster.status()["n1"]["groups"]["1"]["term"]
+    term = group_of(cluster, "n1")["term"]
 
     asked = {
         b"HTTP/1.1 400": b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n",
@@ -177,6 +174,7 @@ async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, l
         node,
     )
     host, _, port = node.http_address.rpartition(":")
+    group_of(cluster, "n1")  # by its answer the node has seen the end of those connections
     with contextlib.ExitStack() as held:
         for _ in range(36):  # a few more than one address may have
             held.enter_context(socket.create_connection((host, int(port)), timeout=HUNG_SECONDS))
@@ -188,5 +186,5 @@ async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, l
     assert pipelined.count(b"HTTP/1.1 200 ") == 100
     assert surplus.startswith(b"HTTP/1.1 503 ")
     await asyncio.to_thread(wait, node, "/readyz", 200)
-    assert cluster.status()["n1"]["groups"]["1"]["term"] == term
+    assert group_of(cluster, "n1")["term"] == term
     assert node.terminate() == 0

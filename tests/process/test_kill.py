@@ -4,6 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
+from waiting import start_all
 
 from aegis_replication.demo.copies import compare_copies
 
@@ -69,24 +70,15 @@ async def test_nothing_acknowledged_is_lost_to_power_cuts(cluster_of, loaded, fl
 
 
 async def test_a_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, loaded):
-    """The proof that the test above can fail: the same rounds on nodes that answer before they flush.
+    """The proof that the test above can fail: the same rounds on nodes that answer before they flush."""
+    cluster = cluster_of(changed="calm,power-cut,reply-before-flush")
+    await asyncio.to_thread(start_all, cluster)
 
-    An election just before the cut flushes everything: then another cluster tries.
-    """
-    lost: list[str] = []
-    for _ in range(5):
-        cluster = cluster_of(changed="power-cut,reply-before-flush")
-        cluster.start()
-        await asyncio.to_thread(cluster.wait_leader)
-        async with loaded(cluster, SEED) as load:
-            await load.wait_more(500)
-            load.end()
-            await asyncio.to_thread(cluster.kill_all)
-            await asyncio.to_thread(cluster.start)
-            await asyncio.to_thread(cluster.wait_leader)
-            lost = await load.find_lost()
-        if lost:
-            break
-        cluster.kill_all()
+    async with loaded(cluster, SEED) as load:
+        await load.wait_more(500)
+        load.end()
+        await asyncio.to_thread(cluster.kill_all)
+        await asyncio.to_thread(start_all, cluster)
+        lost = await load.find_lost()
 
     assert lost != []

@@ -7,10 +7,11 @@ import subprocess
 
 import pytest
 from copies import ORIGINAL
+from waiting import group_of
 
 from aegis_replication.cli import endings
 from aegis_replication.client.client import connect
-from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status, free_ports
+from aegis_replication.processes import LocalProcesses, NodeProcess, free_ports
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -156,6 +157,6 @@ def test_one_survivor_of_three_is_recovered_and_grows_to_three_again(cluster_of)
     assert json.loads(recovered.stdout)["removed"] == ["n1", "n3"]
     assert asyncio.run(_all(cluster.endpoints)) == expected(KEYS)
     for node in cluster.nodes.values():  # also those that came later know what was done
-        told = ask_status(node.client_address)["groups"]["1"]["interventions"]
+        told = group_of(cluster, node.node)["interventions"]
         assert [(each["what"], each["node"]) for each in told] == [("recovered", "n2")], node.node
     assert "recovered on n2" in aegis("status", "--endpoints", survivor.client_address).stderr

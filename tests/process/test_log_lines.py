@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 
 import pytest
+from waiting import start_all
 
 from aegis_replication.client.client import connect
 
@@ -18,9 +19,8 @@ HUNG_SECONDS = 60.0
 
 
 async def test_a_run_says_each_change_of_state_once_and_no_key_or_value(cluster_of):
-    cluster = cluster_of(options=("--log-format", "json"))
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm", options=("--log-format", "json"))
+    leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         await database.put("a-key-nobody-may-see\nlevel=error", b"a-value-nobody-may-see")
         assert cluster.nodes[leader].terminate() == 0

@@ -9,13 +9,16 @@ from random import Random
 
 import pytest
 from copies import ORIGINAL
+from free_ports import NOBODY
+from launch_node import CALM_MS
+from waiting import group_of, until
 
 from aegis_replication.assembly import open_storage
 from aegis_replication.cli import endings
 from aegis_replication.client.client import connect
 from aegis_replication.demo.copies import compare_copies
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
-from aegis_replication.processes import LocalProcesses, ask_status
+from aegis_replication.processes import LocalProcesses
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
 
@@ -23,17 +26,6 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 
 HUNG_SECONDS = 60.0
 SEED = 20261124
-
-
-def until(what: str, is_true) -> None:
-    deadline = time.monotonic() + HUNG_SECONDS
-    while not is_true():
-        assert time.monotonic() < deadline, f"hung: {what}"
-        time.sleep(0.02)
-
-
-def group_of(cluster: LocalProcesses, name: str) -> dict:
-    return ask_status(cluster.nodes[name].client_address)["groups"]["1"]
 
 
 def started(cluster: LocalProcesses) -> LocalProcesses:
@@ -134,7 +126,7 @@ async def replaced(operator, old: str, new) -> None:
     while True:
         try:
             await operator.replace_node(old, new.node, new.peer_address, timeout=HUNG_SECONDS)
-        except (OutcomeUnknown, WouldLoseQuorum):  # the leader was killed; or more than one node is away just now
+        except (OutcomeUnknown, WouldLoseQuorum, LearnerLags):  # the leader was killed, or others are away just now
             assert time.monotonic() < deadline, f"hung: {new.node} in the place of {old}"
             await asyncio.sleep(0.2)
         else:
@@ -143,7 +135,7 @@ async def replaced(operator, old: str, new) -> None:
 
 def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(cluster_of):
     """As in bugs of others (rethinkdb 5289, openraft 2002): the same name with an empty log made two quorums."""
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     wiped = next(name for name in sorted(cluster.nodes) if name != leader)
     other = next(name for name in sorted(cluster.nodes) if name not in (leader, wiped))
@@ -164,6 +156,7 @@ def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(clus
     with pytest.raises(Refused, match=f"{wiped} is a voter, but n. gives it no connection"):
         run(cluster, lambda database: database.add_node(wiped, cluster.nodes[wiped].peer_address))
 
+    until("the others are level", lambda: all(row["is_level"] for row in listed(cluster) if row["node"] != wiped))
     run(cluster, lambda database: database.remove_node(wiped))
     run(cluster, lambda database: database.add_node(wiped, cluster.nodes[wiped].peer_address))
     assert roles(cluster) == dict.fromkeys(cluster.nodes, "voter")
@@ -182,7 +175,7 @@ def run(cluster: LocalProcesses, use):
 
 
 def test_sigterm_hands_over_before_the_leader_stops(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     term = group_of(cluster, leader)["term"]
 
@@ -190,12 +183,12 @@ def test_sigterm_hands_over_before_the_leader_stops(cluster_of):
 
     following = [name for name in cluster.nodes if name != leader]
     until("another leads", lambda: cluster.leader() in following)
-    assert "handed over" in "".join(log_of(cluster, name) for name in following)
-    assert group_of(cluster, following[0])["term"] == term + 1
+    until("it says why", lambda: any("handed over" in log_of(cluster, name) for name in following))
+    assert group_of(cluster, cluster.wait_leader())["term"] == term + 1
 
 
 def test_a_removed_node_that_runs_on_disturbs_nobody_and_says_so(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     removed = next(name for name in sorted(cluster.nodes) if name != leader)
 
@@ -211,11 +204,11 @@ def test_a_removed_node_that_runs_on_disturbs_nobody_and_says_so(cluster_of):
     until("it waits", lambda: "doesn't ask to be added again" in log_of(cluster, removed))
 
     assert removed not in roles(cluster)
-    assert (cluster.leader(), group_of(cluster, leader)["term"]) == (leader, term)
+    assert (cluster.wait_leader(), group_of(cluster, leader)["term"]) == (leader, term)
 
 
 def test_a_leader_that_is_removed_is_followed_by_another(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
 
     members = run(cluster, lambda database: database.remove_node(leader))
@@ -225,7 +218,7 @@ def test_a_leader_that_is_removed_is_followed_by_another(cluster_of):
 
 
 def test_an_address_that_changes_is_learned_from_the_node_itself(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     moved = next(name for name in sorted(cluster.nodes) if name != leader)
     node = cluster.nodes[moved]
@@ -244,14 +237,14 @@ def test_an_address_that_changes_is_learned_from_the_node_itself(cluster_of):
 
 
 def test_a_joining_node_waits_for_a_cluster_of_its_name(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
     stranger = cluster.add("n4")
     stranger.options = ["--cluster", "another"]
     stranger.start()
 
-    until("it is refused", lambda: "not a member yet" in log_of(cluster, "n4"))
+    until("it is refused", lambda: "you belong to 'another'" in log_of(cluster, "n4"))
 
-    assert "you belong to 'another'" in log_of(cluster, "n4")
+    assert "not a member yet" in log_of(cluster, "n4")
     assert not stranger.directory.exists()
     assert sorted(roles(cluster)) == ["n1", "n2", "n3"]
 
@@ -279,7 +272,7 @@ def test_a_joining_node_that_was_interrupted_begins_no_cluster_of_its_own(cluste
 
 @pytest.fixture
 def aegis(cluster_of):
-    cluster = started(cluster_of())
+    cluster = started(cluster_of(changed="calm"))
 
     def call(*words: str, timeout: str = "20") -> tuple[int, str, str]:
         options = ("--endpoints", cluster.endpoints, "--timeout", timeout)
@@ -296,7 +289,6 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
     new.options = [*new.options, "--learner"]
     new.start()
     until("it is a learner", lambda: roles(cluster).get("n4") == "learner")
-    until("it is level", lambda: all(row["is_level"] for row in listed(cluster)))
 
     for words in (
         ("node", "promote", "n4"),
@@ -306,6 +298,7 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
         ("node", "remove", "n3"),
         ("cluster", "transfer-leader", "n4"),
     ):
+        until("all are level", lambda: all(row["is_level"] for row in listed(cluster)))
         for _ in range(2):
             code, _, talk = aegis(*words)
             assert (code, talk.count("bug of ours")) == (endings.OK, 0), (words, talk)
@@ -345,11 +338,11 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     assert aegis("node", "add", "n9=nowhere")[0] == endings.USAGE
     assert aegis("cluster", "transfer-leader", "n9")[0] == endings.NOT_FOUND
     cluster.nodes[others[0]].kill()
-    time.sleep(0.5)
+    until("it is missed", lambda: any((row["silent_ms"] or 0) > CALM_MS + 150 for row in listed(cluster)))
     code, _, talk = aegis("node", "remove", others[1])
     assert code == endings.CONFLICT
     assert f"{others[0]} gave no sign of life lately" in talk
-    code, _, talk = aegis("node", "add", "n9=127.0.0.1:1", timeout="2")
+    code, _, talk = aegis("node", "add", f"n9={NOBODY}", timeout="5")
     assert code == endings.OUTCOME_UNKNOWN
     assert "n9 was added, but" in talk
     code, _, talk = aegis("node", "promote", "n9")
@@ -359,9 +352,9 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
 
 
 async def test_the_client_raises_what_the_leader_refused(cluster_of):
-    cluster = await asyncio.to_thread(started, cluster_of())
+    cluster = await asyncio.to_thread(started, cluster_of(changed="calm"))
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
-        await database.add_node("n9", "127.0.0.1:1", wait=False)
+        await database.add_node("n9", NOBODY, wait=False)
 
         with pytest.raises(LearnerLags):
             await database.promote("n9")

@@ -6,6 +6,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from waiting import group_of, start_all, until
 
 from aegis_replication.client.client import connect
 from aegis_replication.observability.metrics import METRICS
@@ -23,10 +24,32 @@ def scrape(node) -> str:
         return answer.read().decode()
 
 
+def samples_of(text: str) -> dict[tuple[str, ...], float]:
+    """Return the values of a page by name and labels."""
+    return {
+        (each.name, *(value for _, value in sorted(each.labels.items()))): each.value
+        for family in parse(text)
+        for each in family.samples
+    }
+
+
+def scrape_at_rest(node) -> str:
+    """Return the first page on which nothing lags, all peers are connected, and the node's timer has been due."""
+
+    def look() -> str:
+        samples = samples_of(text := scrape(node)).items()
+        lags = [value for (name, *_), value in samples if name.endswith("_lag_entries")]
+        signs = [
+            value for (name, *_), value in samples if name in ("aegis_peer_connected", "aegis_loop_lag_seconds_count")
+        ]
+        return text if all(signs) and not any(lags) else ""
+
+    return until(f"{node.node} is at rest", look)
+
+
 async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
-    cluster = cluster_of(http=True)
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    cluster = cluster_of(changed="calm", http=True)
+    leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         for number in range(50):
             await database.put(f"nobody-may-see/{number}", b"nobody-may-see")
@@ -34,15 +57,8 @@ async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
     for node in cluster.nodes.values():  # the port counts its own answers: from the second one on there is something
         await asyncio.to_thread(scrape, node)
 
-    texts = {name: await asyncio.to_thread(scrape, node) for name, node in cluster.nodes.items()}
-    samples = {
-        name: {
-            (each.name, *(value for _, value in sorted(each.labels.items()))): each.value
-            for family in parse(text)
-            for each in family.samples
-        }
-        for name, text in texts.items()
-    }
+    texts = {name: await asyncio.to_thread(scrape_at_rest, node) for name, node in cluster.nodes.items()}
+    samples = {name: samples_of(text) for name, text in texts.items()}
 
     listed = set(re.findall(r"^\| `(\w+)` \| (?:gauge|counter|histogram)", PAGE.read_text(), re.MULTILINE))
     served = {name for text in texts.values() for name in re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE)}
@@ -50,7 +66,7 @@ async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
     assert {each.name for each in METRICS} < listed
     assert not any("nobody-may-see" in text for text in texts.values())
 
-    group = cluster.status()[leader]["groups"]["1"]
+    group = group_of(cluster, leader)
     followers = sorted(set(cluster.nodes) - {leader})
     assert [name for name, each in samples.items() if each["aegis_raft_is_leader", "1"]] == [leader]
     for name, each in samples.items():

@@ -7,6 +7,7 @@ import time
 from bisect import bisect_left
 
 import pytest
+from waiting import start_all, until
 
 from aegis_replication.client.client import Client, connect
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
@@ -83,8 +84,7 @@ class Readers:
 @pytest.mark.parametrize("lease", [False, True])
 async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of, lease):
     cluster = cluster_of()
-    cluster.start()
-    await asyncio.to_thread(cluster.wait_leader)
+    await asyncio.to_thread(start_all, cluster)
     addresses = f"aegis://{cluster.endpoints}"
     writer, *readers = [connect(addresses, timeout=HUNG_SECONDS) for _ in range(4)]
     await writer.put("number", "0")
@@ -100,6 +100,7 @@ async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of
             await load.wait_more(50)  # by another leader
             os.kill(cluster.nodes[leader].pid, signal.SIGCONT)
         await load.wait_more(50)
+        await asyncio.to_thread(until, "reads are answered", lambda: load.reads > 100)
     finally:
         for node in cluster.nodes.values():
             os.kill(node.pid, signal.SIGCONT)
@@ -112,4 +113,3 @@ async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of
 
     print(f"{load.reads} reads beside {load.acknowledged} writes")
     assert load.stale == []
-    assert load.reads > 100

@@ -5,6 +5,8 @@ import os
 import signal
 from pathlib import Path
 
+from waiting import start_all
+
 from aegis_replication.client.client import connect
 from aegis_replication.errors import OutcomeUnknown, Overloaded
 
@@ -21,11 +23,9 @@ def resident_bytes(pid: int) -> int:
 
 async def test_a_leader_whose_followers_hang_stays_small_refuses_and_goes_on_with_them(cluster_of, monkeypatch):
     monkeypatch.setenv("AEGIS_RAFT__MAX_UNCOMMITTED_BYTES", str(LIMIT_BYTES))
-    monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", "6000")  # it is to lead for as long as the test presses it
-    monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MAX", "12000")
-    cluster = cluster_of()
-    cluster.start()
-    leader = await asyncio.to_thread(cluster.wait_leader)
+    monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", "60000")  # it is to lead while the test presses it
+    cluster = cluster_of(changed="calm")
+    leader = await asyncio.to_thread(start_all, cluster)
     followers = [node for name, node in cluster.nodes.items() if name != leader]
     pid = cluster.nodes[leader].pid
     answered: dict[str, int] = {"written": 0, "overloaded": 0, "otherwise": 0, "unknown": 0}

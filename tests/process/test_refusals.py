@@ -1,13 +1,15 @@
 """Does a node refuse, in one clear line, what would put data at risk, and live on when strangers talk nonsense?"""
 
-import os
 import signal
 import socket
 import subprocess
 import sys
+from random import Random
 
 import pytest
 from copies import ORIGINAL
+from free_ports import NOBODY
+from waiting import start_all
 
 from aegis_replication.errors import Refused
 from aegis_replication.log import SnapshotMeta
@@ -17,7 +19,7 @@ from aegis_replication.storage.snapshots import FileSnapshots
 
 HUNG_SECONDS = 60.0
 PORTS = ("--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
-ALONE = ("--peers", "n1=127.0.0.1:7481")  # its own address, to which nobody connects
+ALONE = ("--peers", f"n1={NOBODY}")  # its own address, to which nobody connects
 
 
 def aegis(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -44,7 +46,7 @@ def test_a_second_process_on_a_data_directory_is_refused(single):
     assert ran.returncode == 1
     assert f"process {single.pid}" in ran.stderr
     assert ran.stderr.count("\n") == 1
-    assert ask_status(single.client_address)["node"] == "n1"
+    assert ask_status(single.client_address, timeout=HUNG_SECONDS)["node"] == "n1"
 
 
 @pytest.mark.parametrize(
@@ -161,7 +163,7 @@ def test_a_damaged_log_is_named_and_kept(single):
 def test_a_node_lives_on_when_strangers_talk_nonsense_to_its_ports(single):
     for address in (single.client_address, single.peer_address):
         host, _, port = address.rpartition(":")
-        for nonsense in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\0" * 64, os.urandom(64)):
+        for nonsense in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\0" * 64, Random(1).randbytes(64)):
             with socket.create_connection((host, int(port)), timeout=HUNG_SECONDS) as stranger:
                 stranger.sendall(nonsense)
                 stranger.settimeout(HUNG_SECONDS)
@@ -171,7 +173,7 @@ def test_a_node_lives_on_when_strangers_talk_nonsense_to_its_ports(single):
                 except ConnectionResetError:
                     pass
 
-    assert ask_status(single.client_address)["groups"]["1"]["role"] == "leader"
+    assert ask_status(single.client_address, timeout=HUNG_SECONDS)["groups"]["1"]["role"] == "leader"
 
 
 def test_a_disk_without_room_is_one_clear_line(tmp_path):
@@ -194,8 +196,7 @@ def test_a_disk_without_room_is_one_clear_line(tmp_path):
 @pytest.mark.parametrize("changed", ["failing-disk", "failing-disk,aside"])
 def test_a_node_whose_disk_fails_ends_with_one_clear_line_and_the_others_go_on(cluster_of, changed):
     cluster = cluster_of(changed=changed)
-    cluster.start()
-    leader = cluster.nodes[cluster.wait_leader()]
+    leader = cluster.nodes[start_all(cluster)]
     endpoints = {"AEGIS_ENDPOINTS": cluster.endpoints, "AEGIS_TIMEOUT": str(HUNG_SECONDS)}
     assert aegis("kv", "put", "before", "1", **endpoints).returncode == 0
 

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.cli import endings
 from aegis_replication.processes import free_ports
@@ -55,7 +56,7 @@ def test_a_node_that_looks_for_its_peers_ends_when_it_is_told_to(loop: str, tmp_
 
 def test_a_node_ends_while_the_name_of_its_own_address_is_looked_up(tmp_path: Path) -> None:
     words = ["node", "start", "--name", "n1", "--data", str(tmp_path / "n1"), "--listen", "n1.silent:7480"]
-    words += ["--peers", "n1=127.0.0.1:1", "--insecure"]
+    words += ["--peers", f"n1={NOBODY}", "--insecure"]
     with subprocess.Popen([sys.executable, "-c", AEGIS, *words], stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         assert "insecure" in node.stderr.readline()

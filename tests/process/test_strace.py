@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from waiting import start_all
 
 from aegis_replication import wire
 from aegis_replication.processes import Connection
@@ -132,8 +133,7 @@ def write_markers(address: str) -> None:
 def replies_too_early(cluster, directory: Path) -> list[str]:
     """Run the writes and compare; the replies that left before two of three nodes had flushed."""
     traced(cluster, directory)
-    cluster.start()
-    leader = cluster.wait_leader()
+    leader = start_all(cluster)
     write_markers(cluster.nodes[leader].client_address)
     pids = {name: node.pid for name, node in cluster.nodes.items()}
     assert set(cluster.stop().values()) == {0}
@@ -159,7 +159,7 @@ def _strace() -> None:
         pytest.skip("strace may not trace here")
 
 
-@pytest.mark.parametrize("changed", ["", "aside"])
+@pytest.mark.parametrize("changed", ["calm", "calm,aside"])
 async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_path, changed):
     cluster = cluster_of(changed=changed, options=("--loop", "asyncio"))
 
@@ -168,7 +168,7 @@ async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_
 
 async def test_a_reply_before_the_flush_is_seen(cluster_of, tmp_path):
     """The proof that the test above can fail."""
-    cluster = cluster_of(changed="reply-before-flush", options=("--loop", "asyncio"))
+    cluster = cluster_of(changed="calm,reply-before-flush", options=("--loop", "asyncio"))
 
     early = await asyncio.to_thread(replies_too_early, cluster, tmp_path)
 

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import pytest
+from waiting import start_all
 
 from aegis_replication.demo.copies import compare_copies
 from aegis_replication.errors import Unavailable
@@ -74,8 +75,7 @@ async def test_three_nodes_are_upgraded_one_by_one_under_load_and_there_is_no_wa
     cluster = cluster_of()
     for node in cluster.nodes.values():
         node.environment[HELD_BACK] = BEFORE
-    await asyncio.to_thread(cluster.start)
-    await asyncio.to_thread(cluster.wait_leader)
+    await asyncio.to_thread(start_all, cluster)
 
     async with loaded(cluster, SEED) as load:
         for name in sorted(cluster.nodes):

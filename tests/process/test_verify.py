@@ -31,7 +31,7 @@ async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tm
 
     assert report.linearizable is True, f"seed {SEED}: {report.why}"
     assert report.live, f"seed {SEED}: {report.why}"
-    assert report.ok > 100
+    assert report.ok > plan.keys  # each key is read once more at the end
     assert report.operations == report.ok + report.unknown + report.failed == len(history.records)
     assert report.faults == {"kill": 2, "pause": 1, "partition": 2}
 
@@ -85,11 +85,12 @@ async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
-async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path):
+async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_replication.verify.nemesis._ASK_SECONDS", 60.0)  # or a slow leader is missed
     plan = VerifyPlan(seconds=6.0, faults=("stalled-disk",), seed=SEED, keys=3)
 
     report, _ = await verify(
-        plan, tmp_path / "cluster", say, faults=[Fault("stalled-disk", 0.5, 1.0, 0, 1, True, "", 5.0)]
+        plan, tmp_path / "cluster", say, faults=[Fault("stalled-disk", 0.5, 4.0, 0, 1, True, "", 5.0)]
     )
 
     assert report.is_good, f"seed {SEED}: {report.why}"

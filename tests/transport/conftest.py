@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.assembly import port_makers
 from aegis_replication.ids import NodeId
@@ -147,7 +148,7 @@ class Sandbox:
     async def peers_port(self, peers: Mapping[NodeId, str] | None = None, **options: Any) -> TcpPeerTransport:
         """Node n1's transport; it knows n2, which nobody is unless a test is."""
         own = options.pop("own", self.own())
-        known = {"n2": "127.0.0.1:1"} if peers is None else peers
+        known = {"n2": NOBODY} if peers is None else peers
         transport = port_makers(self.kind)[0](own, known, listen="127.0.0.1:0", random=Random(7), **options)
         await transport.start(self.heard)
         transport._timer.cancel()  # tests check for signs of life themselves: a busy machine must not end a connection
@@ -160,6 +161,7 @@ class Sandbox:
             self.own(), listen="127.0.0.1:0", peer_address="127.0.0.1:6666", **options
         )
         await client_port.start(self.heard)
+        client_port._timer.cancel()  # tests check the deadlines themselves
         self._closing.append(client_port.stop)
         return client_port
 

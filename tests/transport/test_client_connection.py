@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.errors import ProtocolError, Refused, Unavailable
 from aegis_replication.transport.accepted_client import PortLimits
@@ -59,15 +60,20 @@ def answering(answer: bytes, *, then_close: bool = False) -> Any:
 
 
 async def test_nobody_there_is_said_with_the_address() -> None:
-    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1 can't be reached \(Connection refused\)"):
-        await Ear().connect("127.0.0.1:1")
+    with pytest.raises(Unavailable, match=rf"{NOBODY} can't be reached \(Connection refused\)"):
+        await Ear().connect(NOBODY)
 
 
-async def test_no_answer_is_given_up_after_the_timeout_and_the_connection_closed(sandbox: Any, until: Any) -> None:
-    closed = []
+async def test_no_answer_is_given_up_after_the_timeout_and_the_connection_closed(
+    sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closed, timeout = [], asyncio.timeout
+    deadline = timeout(None)  # passes when the server has the handshake
+    monkeypatch.setattr(asyncio, "timeout", lambda seconds: deadline if seconds == 0.05 else timeout(seconds))
 
     async def serve(stranger: Any) -> None:
         await stranger.hello()
+        deadline.reschedule(0)
         closed.append(await stranger.reader.read())
 
     address = await sandbox.server(serve)

@@ -5,6 +5,7 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.transport.accepted_peer import SMALL_PACKET_BYTES
 from aegis_replication.transport.keepalive import ALIVE_PACKET
@@ -315,9 +316,9 @@ async def test_a_peer_that_is_cut_off_gets_no_further_word_through_from_the_same
 
 
 async def test_a_peer_that_is_no_longer_listed_is_cut_off(sandbox: Any) -> None:
-    transport = await sandbox.peers_port({"n2": "127.0.0.1:1", "n3": "127.0.0.1:1"})
+    transport = await sandbox.peers_port({"n2": NOBODY, "n3": NOBODY})
     peer = await sandbox.peer(transport.address)
 
-    transport.set_peers({"n3": "127.0.0.1:1"})
+    transport.set_peers({"n3": NOBODY})
 
     assert await peer.read_to_end() == b""

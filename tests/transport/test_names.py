@@ -5,12 +5,13 @@ import socket
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.errors import ConfigError, Refused, Unavailable
 from aegis_replication.transport.client_connection import connect_tcp
 from aegis_replication.transport.dialing import first_connected
 from aegis_replication.transport.listening import listen, take_port
-from aegis_replication.transport.names import LOOKUPS_MAX, Names
+from aegis_replication.transport.names import LOOKUPS_MAX, NAMES, Names
 from aegis_replication.wire import Hello
 
 CLIENT = Hello("client", 1, 1)
@@ -50,7 +51,10 @@ async def test_addresses_found_last_serve_while_the_name_server_is_silent(name_s
     assert names.is_waiting("n1.test")
 
 
-async def test_a_name_server_in_trouble_forgets_no_name_and_one_that_denies_it_does(name_server: Any) -> None:
+async def test_a_name_server_in_trouble_forgets_no_name_and_one_that_denies_it_does(
+    name_server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aegis_replication.transport.names.PATIENCE_SECONDS", 60.0)
     names = Names()
     name_server.addresses["n1.test"] = ["127.0.0.1"]
     await names.find("n1.test")
@@ -94,8 +98,9 @@ async def test_a_forked_process_looks_names_up_again(name_server: Any, until: An
     caller.cancel()
 
 
-async def test_a_client_and_its_timeout_wait_for_no_lookup(name_server: Any) -> None:
+async def test_a_client_and_its_timeout_wait_for_no_lookup(name_server: Any, until: Any) -> None:
     name_server.silent.add("n3.test")
+    await until(lambda: not NAMES.is_waiting("n3.test"))  # the lookup of an earlier test would be shared
 
     with pytest.raises(Unavailable, match=r"no name server gave the address of n3\.test within 0\.05 s"):
         await connect("n3.test:7480", timeout=0.05)
@@ -112,7 +117,7 @@ async def test_peers_reach_each_other_while_the_name_of_a_third_hangs(
     silent = {f"n{number}": f"n{number}.test:1" for number in range(3, 13)}  # more than a loop has threads
     name_server.silent.update(f"n{number}.test" for number in range(3, 13))
     name_server.addresses["n2.test"] = ["127.0.0.1"]
-    second = await sandbox.peers_port({"n1": "127.0.0.1:1"}, own=sandbox.own("n2"))
+    second = await sandbox.peers_port({"n1": NOBODY}, own=sandbox.own("n2"))
     first = await sandbox.peers_port({**silent, "n2": f"n2.test:{port_of(second.address)}"})
 
     await until(lambda: first.connected() == {"n2"})
@@ -183,7 +188,7 @@ async def test_a_peer_is_found_behind_a_stranger_at_the_first_address(
         def connection_made(self, transport: Any) -> None:
             transport.abort()
 
-    second = await sandbox.peers_port({"n1": "127.0.0.1:1"}, own=sandbox.own("n2"))
+    second = await sandbox.peers_port({"n1": NOBODY}, own=sandbox.own("n2"))
     stranger = await listen(Closing, f"127.0.0.2:{port_of(second.address)}", what="stranger", backlog=1)
     name_server.addresses["n2.test"] = ["127.0.0.2", "127.0.0.1"]
 

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport import tcp_links
@@ -78,7 +79,7 @@ async def test_a_peer_is_dialed_again_until_it_is_there(sandbox: Any, until: Any
 async def test_a_peer_is_found_where_the_cluster_says_or_where_this_start_said(sandbox: Any, until: Any) -> None:
     """Either may be out of date: peers move while a node's own settings stay, or all move at once."""
     script = Script(sandbox)
-    here, gone = await sandbox.server(script), "127.0.0.1:1"
+    here, gone = await sandbox.server(script), NOBODY
     stale_settings = await sandbox.peers_port({"n2": gone})
     stale_settings.set_peers({"n2": here})
     stale_log = await sandbox.peers_port({"n2": here})
@@ -94,7 +95,7 @@ async def test_a_peer_that_says_where_it_is_now_is_not_dialed_anew_there(sandbox
     script = Script(sandbox)
     here = await sandbox.server(script)
     transport = await sandbox.peers_port({"n2": here})
-    transport.set_peers({"n2": "127.0.0.1:1"})
+    transport.set_peers({"n2": NOBODY})
     await until(lambda: transport.connected() == {"n2"})
     calls = len(script.calls)
 
@@ -117,7 +118,7 @@ async def test_a_peer_that_drops_every_connection_is_not_dialed_in_a_rush(
 
 
 async def test_the_round_trip_of_each_answered_sign_of_life_is_measured(sandbox: Any, until: Any) -> None:
-    answering = await sandbox.peers_port({"n1": "127.0.0.1:1"}, own=sandbox.own("n2"))
+    answering = await sandbox.peers_port({"n1": NOBODY}, own=sandbox.own("n2"))
     silent = Script(sandbox, encode_hello(sandbox.own("n3")))
     addresses = {"n2": answering.address, "n3": await sandbox.server(silent)}
     transport = await sandbox.peers_port(addresses)
@@ -131,7 +132,7 @@ async def test_the_round_trip_of_each_answered_sign_of_life_is_measured(sandbox:
 
 
 async def test_a_dial_that_was_asked_for_starts_the_backoff_anew(sandbox: Any, until: Any) -> None:
-    transport = await sandbox.peers_port({"n2": "127.0.0.1:1"})
+    transport = await sandbox.peers_port({"n2": NOBODY})
     link = transport._links["n2"]
     await until(lambda: link._backoff._seconds == BACKOFF_MAX_SECONDS)
 
@@ -144,7 +145,7 @@ async def test_an_inbound_connection_of_a_peer_ends_the_wait_before_the_next_dia
 ) -> None:
     monkeypatch.setattr(tcp_links, "BACKOFF_FIRST_SECONDS", 3600.0)
     monkeypatch.setattr(tcp_links, "BACKOFF_MAX_SECONDS", 3600.0)
-    first = await sandbox.peers_port({"n2": "127.0.0.1:1"})
+    first = await sandbox.peers_port({"n2": NOBODY})
     await until(lambda: first._links["n2"]._task and first._links["n2"]._backoff._seconds == 3600.0)
     second = TcpPeerTransport(sandbox.own("n2"), {}, listen="127.0.0.1:0", random=Random(1))
     await second.start(type(sandbox.heard)())

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from free_ports import NOBODY
 
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.log import NOTHING, EntryId
@@ -54,12 +55,10 @@ async def test_a_guest_that_nobody_listed_is_let_in_if_the_node_says_so(
     monkeypatch.setattr(sandbox.heard, "on_peer_called", met.append)
     transport = await sandbox.peers_port()
 
-    stranger = await sandbox.peer(
-        transport.address, node="n9", peer_address="127.0.0.1:9", priority=3, configuration=40
-    )
+    stranger = await sandbox.peer(transport.address, node="n9", peer_address=NOBODY, priority=3, configuration=40)
 
     assert [(hello.node, hello.peer_address, hello.priority, hello.configuration) for hello in met] == [
-        ("n9", "127.0.0.1:9", 3, 40)
+        ("n9", NOBODY, 3, 40)
     ]
     assert set(transport.accepted) == {"n9"}
     stranger.close()
@@ -73,7 +72,7 @@ async def test_who_was_let_in_is_cut_off_when_what_is_known_now_speaks_against_i
     stranger = await sandbox.peer(transport.address, incarnation=13)
 
     monkeypatch.setattr(sandbox.heard, "judge_peer", lambda hello: "another disk" if hello.incarnation == 13 else "")
-    transport.set_peers({"n2": "127.0.0.1:1"})
+    transport.set_peers({"n2": NOBODY})
 
     assert await stranger.read_to_end() == b""
     assert transport.accepted == {}
@@ -82,7 +81,7 @@ async def test_who_was_let_in_is_cut_off_when_what_is_known_now_speaks_against_i
 async def test_a_second_process_of_a_node_is_refused_while_the_first_lives(sandbox: Any) -> None:
     """Somebody started a copy of its directory: both would acknowledge, and each forget what the other one did."""
     transport = await sandbox.peers_port()
-    first = await sandbox.peer(transport.address, process=1, peer_address="10.0.0.2:7481")
+    first = await sandbox.peer(transport.address, process=1, peer_address=NOBODY)
 
     second = await sandbox.stranger(transport.address, encode_hello(sandbox.own("n2", target="n1", process=2)))
     told = await second.hello()
@@ -91,7 +90,7 @@ async def test_a_second_process_of_a_node_is_refused_while_the_first_lives(sandb
         transport.check_alive()
     after = await sandbox.peer(transport.address, process=2)
 
-    assert "another process runs as n2, at 10.0.0.2:7481" in told.refusal
+    assert f"another process runs as n2, at {NOBODY}" in told.refusal
     assert told.refusal_code == REFUSED_AS_SECOND
     # Programs that know no codes look for this sentence: it must stay as it is.
     assert told.refusal.endswith(": two on copies of one directory lose writes. Stop one, and empty its directory")
@@ -118,7 +117,7 @@ async def test_an_address_that_makes_no_sense_ends_nobody(sandbox: Any, address:
     """What one member says of itself reaches all the others by the log."""
     transport = await sandbox.peers_port()
 
-    transport.set_peers({"n2": "127.0.0.1:1", "n3": address})
+    transport.set_peers({"n2": NOBODY, "n3": address})
 
     assert transport.statistics().sent.keys() == {"n2"}
     stranger = await sandbox.stranger(transport.address, encode_hello(sandbox.own("n3", target="n1")))

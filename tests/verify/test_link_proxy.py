@@ -7,6 +7,7 @@ import pytest
 
 from aegis_replication import wire
 from aegis_replication.link_proxy import HELD_BYTES_MAX, LinkProxy
+from aegis_replication.processes import free_ports
 
 
 class Listener:
@@ -19,7 +20,7 @@ class Listener:
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._accept, "127.0.0.1", 0)
+        self._server = await loop.create_server(self._accept, "127.0.0.1", free_ports(1)[0])
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     def _accept(self) -> "Connection":
@@ -70,6 +71,7 @@ class Lab:
 
     def __init__(self) -> None:
         self.nodes = {"a": Listener(), "b": Listener()}
+        self.callers: list[Connection] = []
         self.proxy: LinkProxy
 
     async def start(self) -> None:
@@ -83,6 +85,7 @@ class Lab:
         host, port = self.proxy.addresses[target].split(":")
         _, connection = await asyncio.get_running_loop().create_connection(Connection, host, int(port))
         connection.transport.write(hello(source, target))
+        self.callers.append(connection)
         return connection
 
     async def connect(self, source: str, target: str) -> tuple[Connection, Connection]:
@@ -104,7 +107,9 @@ async def lab() -> AsyncIterator[Lab]:
     await made.proxy.stop()
     for node in made.nodes.values():
         node.stop()
-    await asyncio.sleep(0.01)
+    for caller in made.callers:
+        caller.transport.abort()
+    await asyncio.sleep(0)
 
 
 async def test_bytes_go_through_both_ways(lab: Lab) -> None:
