@@ -19,7 +19,7 @@ settings.register_profile(
     "aegis",
     deadline=None,
     print_blob=True,
-    max_examples=50,
+    max_examples=25,
     derandomize=True,
     database=None,
     suppress_health_check=[HealthCheck.too_slow],

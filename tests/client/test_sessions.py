@@ -8,6 +8,7 @@ import pytest
 from fake_nodes import Answer, Connection, FakeCluster
 from hypothesis import given
 from hypothesis import strategies as st
+from variants import long
 from virtual_time import run
 
 from aegis_replication import wire
@@ -182,7 +183,7 @@ def test_opening_goes_on_for_later_writes_when_the_first_one_runs_out_of_time() 
     run(story())
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(10), *long(*range(10, 40))])
 def test_no_write_is_lost_or_doubled_whatever_happens_to_packets_and_leaders(seed: int) -> None:
     """Every acknowledged increment counts once, one of unknown outcome once or not at all."""
 

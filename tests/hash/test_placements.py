@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from variants import long
 
 from aegis_replication.errors import (
     AegisError,
@@ -453,7 +454,7 @@ print(",".join(made.get_many([f"user:{index}" for index in range(2_000)])))
 """
 
 
-@pytest.mark.parametrize("algorithm", EVERY)
+@pytest.mark.parametrize("algorithm", [*EVERY[:2], *long(*EVERY[2:])])
 def test_another_process_with_another_hash_seed_agrees(algorithm: str) -> None:
     made = placement(algorithm, "n1", "n2", "n3", "n4")
 

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 from raft_cluster import Cluster
+from variants import long
 
 from aegis_replication.log import Entry, EntryId
 
@@ -120,7 +121,7 @@ def disturb(cluster: Cluster, random: Random) -> None:
             cluster.cut(random.choice(names), random.choice(names), one_way=random.random() < 0.5)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [*range(5), *long(*range(5, 24))])
 def test_nothing_that_was_committed_is_ever_contradicted(seed: int) -> None:
     random = Random(seed)
     options = {"pre_vote": random.random() < 0.7, "check_quorum": random.random() < 0.7}

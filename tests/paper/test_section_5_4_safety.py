@@ -19,6 +19,7 @@ from raft_replicas import (
     terms_of,
     told,
 )
+from variants import long
 
 from aegis_replication.consensus.messages import AppendReply, VoteReply
 from aegis_replication.log import EntryId, Kind
@@ -125,25 +126,25 @@ def test_figure_8_once_an_own_entry_is_on_a_majority_nobody_else_can_win() -> No
         assert told(voter, "z", request_vote(5, last=(3, 2))) == [("z", VoteReply(5, False))]
 
 
-def test_every_leader_holds_what_was_committed_before_its_term() -> None:
+@pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 10))])
+def test_every_leader_holds_what_was_committed_before_its_term(seed: int) -> None:
     """Figure 3, Leader Completeness."""
-    for seed in range(10):
-        cluster = Cluster("abcde", seed=seed)
-        cluster.pass_time(600)
-        committed: list[EntryId] = []
-        for _ in range(6):
-            new = cluster.put()
-            cluster.pass_time(20)
-            committed.append(new.id)
-            lost = cluster.leader
-            cluster.isolate(lost)
-            cluster.propose(b"lost", to=lost)
-            cluster.pass_time(1000, step_ms=20)
-            assert cluster.leader != lost, f"seed {seed}"
-            log = cluster[cluster.leader].log
-            assert all(log.term_at(index) == term for term, index in committed), f"seed {seed}"
-            cluster.heal()
-            cluster.pass_time(200, step_ms=20)
+    cluster = Cluster("abcde", seed=seed)
+    cluster.pass_time(600)
+    committed: list[EntryId] = []
+    for _ in range(6):
+        new = cluster.put()
+        cluster.pass_time(20)
+        committed.append(new.id)
+        lost = cluster.leader
+        cluster.isolate(lost)
+        cluster.propose(b"lost", to=lost)
+        cluster.pass_time(1000, step_ms=20)
+        assert cluster.leader != lost, f"seed {seed}"
+        log = cluster[cluster.leader].log
+        assert all(log.term_at(index) == term for term, index in committed), f"seed {seed}"
+        cluster.heal()
+        cluster.pass_time(200, step_ms=20)
 
 
 def test_a_deposed_leader_keeps_what_reached_a_majority_while_it_lost() -> None:

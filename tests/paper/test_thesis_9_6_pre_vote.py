@@ -1,5 +1,6 @@
 """Raft thesis §9.6: a node asks whether it could win without disturbing a leader that others hear."""
 
+import pytest
 from raft_cluster import Cluster
 from raft_replicas import (
     append,
@@ -12,6 +13,7 @@ from raft_replicas import (
     time_out,
     told,
 )
+from variants import long
 
 from aegis_replication.consensus.messages import AppendReply, RequestVote, VoteReply
 from aegis_replication.log import EntryId
@@ -339,23 +341,23 @@ def test_any_cut_that_leaves_a_connected_majority_leaves_or_finds_a_leader() -> 
         assert cluster["a"].log.committed == cluster[leading].log.committed
 
 
-def test_one_way_cuts_never_leave_a_connected_majority_without_a_leader() -> None:
+@pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 20))])
+def test_one_way_cuts_never_leave_a_connected_majority_without_a_leader(seed: int) -> None:
     """PreVote and CheckQuorum together: neither a deaf leader nor a mute one may hold the others up."""
-    for seed in range(20):
-        cluster = Cluster("abcde", seed=seed)
-        cluster.pass_time(800, step_ms=20)
-        good = set(cluster.random.sample("abcde", 3))
-        for one in "abcde":
-            for other in "abcde":
-                if one != other and not {one, other} <= good and cluster.random.random() < 0.5:
-                    cluster.cut(one, other, one_way=True)
+    cluster = Cluster("abcde", seed=seed)
+    cluster.pass_time(800, step_ms=20)
+    good = set(cluster.random.sample("abcde", 3))
+    for one in "abcde":
+        for other in "abcde":
+            if one != other and not {one, other} <= good and cluster.random.random() < 0.5:
+                cluster.cut(one, other, one_way=True)
 
-        cluster.pass_time(6000, step_ms=20)
-        new = cluster.put(b"x") if cluster.leaders else None
-        cluster.pass_time(500, step_ms=20)
+    cluster.pass_time(6000, step_ms=20)
+    new = cluster.put(b"x") if cluster.leaders else None
+    cluster.pass_time(500, step_ms=20)
 
-        assert new is not None, f"seed {seed}: nobody leads"
-        assert cluster[cluster.leader].log.committed >= new.index, f"seed {seed}"
+    assert new is not None, f"seed {seed}: nobody leads"
+    assert cluster[cluster.leader].log.committed >= new.index, f"seed {seed}"
 
 
 def test_a_leader_that_nobody_follows_does_not_refuse_for_ever() -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 import launch_node
 import pytest
 from copies import ORIGINAL
+from variants import long
 from waiting import start_all, until
 
 from aegis_replication.cli import endings
@@ -358,7 +359,7 @@ def test_the_proof_wants_an_empty_directory(tmp_path):
     assert run_aegis("demo", "--check", "--data", str(tmp_path)).returncode == endings.USAGE
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, *long(signal.SIGTERM)])
 def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
     proof = subprocess.Popen(
         [sys.executable, "-m", "aegis_replication.cli.main", "demo", "--check", "--data", str(tmp_path / "data")],

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from copies import ORIGINAL
+from variants import long
 from waiting import start_all
 
 from aegis_replication.client.client import connect
@@ -83,7 +84,7 @@ def copies_equal_after_stop(cluster) -> bool:
     return compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
-@pytest.mark.parametrize("victim", ["a follower", "the leader"])
+@pytest.mark.parametrize("victim", ["the leader", *long("a follower")])
 async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, loaded, victim):
     cluster = cluster_of(changed="calm")
     leader = await asyncio.to_thread(start_all, cluster)
@@ -112,6 +113,7 @@ async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, 
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
+@pytest.mark.long
 async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_both(cluster_of, loaded):
     cluster = cluster_of(changed="calm")
     await asyncio.to_thread(start_all, cluster)

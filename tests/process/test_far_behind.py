@@ -77,6 +77,7 @@ async def wait_until(condition, what: str) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks at the leader's memory in /proc")
+@pytest.mark.long
 async def test_a_follower_far_behind_catches_up_beside_the_work(cluster_of, loaded):
     cluster, leader = await asyncio.to_thread(started, cluster_of)
     late = next(name for name in cluster.nodes if name != leader)
@@ -109,6 +110,7 @@ async def test_a_follower_far_behind_catches_up_beside_the_work(cluster_of, load
     assert growth < GROWTH_BYTES_MAX, f"the leader grew by {growth:,} bytes"
 
 
+@pytest.mark.long
 async def test_a_receiver_killed_in_the_middle_goes_on_with_what_it_has(cluster_of):
     cluster, leader = await asyncio.to_thread(started, cluster_of)
     late = next(name for name in cluster.nodes if name != leader)

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from variants import long
 from waiting import start_all
 
 from aegis_replication.client.client import connect
@@ -30,7 +31,7 @@ async def write_until_answered(database) -> None:
                 return await database.put("during", b"3", timeout=2.0)
 
 
-@pytest.mark.parametrize("changed", ["calm,full-disk", "calm,full-disk,aside"])
+@pytest.mark.parametrize("changed", ["calm,full-disk", *long("calm,full-disk,aside")])
 async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_there_is_room(cluster_of, changed):
     cluster = cluster_of(changed=changed)
     await asyncio.to_thread(start_all, cluster)

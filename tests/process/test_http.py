@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from free_ports import NOBODY
+from variants import long
 from waiting import group_of, start_all, until
 
 from aegis_replication.cli import status as status_word
@@ -148,7 +149,7 @@ def answer_to(sent: bytes, node: NodeProcess) -> bytes:
     return answered
 
 
-@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("loop", ["uvloop", *long("asyncio")])
 async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, loop):
     """On real sockets: what the loops' own transports do with half-read requests and ended connections."""
     if loop == "uvloop":

@@ -50,6 +50,7 @@ def copies_equal_after_stop(cluster) -> bool:
     return compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
+@pytest.mark.long
 async def test_nothing_acknowledged_is_lost_in_rounds_of_kill_9(cluster_of, loaded):
     cluster = cluster_of()
 

@@ -89,6 +89,7 @@ async def judged(cluster: LocalProcesses, seed: int):
     assert linearizability.check(history) is None
 
 
+@pytest.mark.long
 async def test_five_nodes_are_replaced_one_by_one_under_load_and_kills(cluster_of, loaded):
     cluster = started_cluster = await asyncio.to_thread(started, cluster_of(count=5))
     random, founders = Random(SEED), sorted(cluster.nodes)

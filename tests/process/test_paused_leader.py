@@ -7,6 +7,7 @@ import time
 from bisect import bisect_left
 
 import pytest
+from variants import long
 from waiting import start_all, until
 
 from aegis_replication.client.client import Client, connect
@@ -81,7 +82,7 @@ class Readers:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("lease", [False, True])
+@pytest.mark.parametrize("lease", [True, *long(False)])
 async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of, lease):
     cluster = cluster_of()
     await asyncio.to_thread(start_all, cluster)

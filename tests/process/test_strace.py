@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from variants import long
 from waiting import start_all
 
 from aegis_replication import wire
@@ -159,7 +160,7 @@ def _strace() -> None:
         pytest.skip("strace may not trace here")
 
 
-@pytest.mark.parametrize("changed", ["calm", "calm,aside"])
+@pytest.mark.parametrize("changed", ["calm", *long("calm,aside")])
 async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_path, changed):
     cluster = cluster_of(changed=changed, options=("--loop", "asyncio"))
 

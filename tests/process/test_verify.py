@@ -37,6 +37,7 @@ async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tm
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 async def test_a_stall_is_told_with_its_fault_and_whether_a_majority_was_there(tmp_path):
     plan = VerifyPlan(seconds=4.0, faults=("kill",), seed=SEED, keys=3)
 
@@ -66,6 +67,7 @@ async def test_bad_disks_and_clocks_break_no_promise(tmp_path):
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path):
     schedule = [
         Fault("wiped-disk", 0.5, 0.0, 0, 1, False),
@@ -85,6 +87,7 @@ async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path, monkeypatch):
     monkeypatch.setattr("aegis_replication.verify.nemesis._ASK_SECONDS", 60.0)  # or a slow leader is missed
     plan = VerifyPlan(seconds=6.0, faults=("stalled-disk",), seed=SEED, keys=3)
@@ -97,6 +100,7 @@ async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tm
     assert report.elections >= 1
 
 
+@pytest.mark.long
 async def test_floods_missing_files_bad_reads_and_drifting_clocks_break_no_promise(tmp_path):
     schedule = [
         Fault("few-files", 0.5, 0.8, 0, 2, False),
@@ -137,6 +141,7 @@ def test_what_a_run_recorded_can_be_judged_again(tmp_path, capfdbinary):
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 async def test_no_money_is_lost_while_nodes_are_killed(tmp_path):
     schedule = [
         Fault("kill", 0.5, 0.5, 0, 1, True, "one"),

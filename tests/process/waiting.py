@@ -14,7 +14,7 @@ def until(what: str, look: Callable[[], Any]) -> Any:
     deadline = time.monotonic() + HUNG_SECONDS
     while not (found := look()):
         assert time.monotonic() < deadline, f"hung: {what}"
-        time.sleep(0.02)
+        time.sleep(0.05)
     return found
 
 

@@ -10,6 +10,7 @@ from aegis_replication.consensus.changes import AddLearner, Promote
 ELECTIONS = 300  # more than ten thousand in 5,000 simulated seeds
 
 
+@pytest.mark.long
 def test_links_that_come_and_go_give_each_term_one_leader() -> None:
     """camunda#1068, #5356: links cut and mended every one or two election timeouts, through very many elections."""
     led: dict[int, str] = {}

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from variants import long
 
 from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.simulation import run, run_many
@@ -14,11 +15,12 @@ from aegis_replication.simulation.subject import draw_call, find_subject
 MACHINES = Path(__file__).with_name("machines_of_users.py")
 
 
-def test_a_good_machine_passes_in_both_processes() -> None:
-    report = run_many([7, 35, 40, 42], machine=f"{MACHINES}:Shop")
+@pytest.mark.parametrize("seeds", [[7, 42], *long([35, 40])], ids=str)
+def test_a_good_machine_passes_in_both_processes(seeds: list[int]) -> None:
+    report = run_many(seeds, machine=f"{MACHINES}:Shop")
 
     assert report.is_good, "\n".join(map(str, report.failures))
-    assert report.operations_acknowledged > 200
+    assert report.operations_acknowledged > 100
     assert report.faults["crash"] > 0
 
 
@@ -29,6 +31,7 @@ def test_a_machine_that_throws_dice_is_found_out() -> None:
     assert violation.invariant.startswith("machines agree")
 
 
+@pytest.mark.long
 def test_a_machine_that_takes_the_first_of_a_set_is_found_out() -> None:
     report = run_many([35, 42], machine=f"{MACHINES}:SetOrder")
 

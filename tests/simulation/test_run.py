@@ -20,9 +20,9 @@ def good() -> Report:
 def test_reports_are_told_as_they_come_and_add_up(good: Report) -> None:
     told: list[tuple[int, Report]] = []
 
-    both = run_many([2, 1], workers=1, on_report=lambda seed, report: told.append((seed, report)))
+    both = run_many([42, 1], workers=1, on_report=lambda seed, report: told.append((seed, report)))
 
-    assert [(seed, report.seeds) for seed, report in told] == [(2, 1), (1, 1)]
+    assert [(seed, report.seeds) for seed, report in told] == [(42, 1), (1, 1)]
     (_, other), (_, one) = told
     assert one == good
     assert both.seeds == 2

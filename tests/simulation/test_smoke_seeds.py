@@ -1,19 +1,21 @@
 """Whole simulated runs keep every promise, and a seed repeats its run exactly.
 
-All seeds are played once: those that show every kind of fault, those that find mutants, and those that broke something.
-`make sim-many` plays many more.
+`make test` plays the seeds that find mutants, which the right code must pass. `make test-long` adds those that show
+every kind of fault, and those that broke something. `make sim-many` plays many more.
 """
 
 import json
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import msgspec
 import pytest
+from variants import long
 
-from aegis_replication.simulation import Cluster, Report, run_many
+from aegis_replication.simulation import Cluster, Report, run
 from aegis_replication.simulation.run import COUNTED, combine
 
 # One process plays them all in one test: the guard against hangs is not to strike on a busy machine.
@@ -49,19 +51,16 @@ reports = {int(seed): run(int(seed)) for seed in sys.argv[1:]}
 sys.stdout.buffer.write(msgspec.json.encode(reports))
 """
 
+OF_MUTANTS = {found for found in MUTANTS.values() if isinstance(found, int)}
+SEEDS = {"of mutants": OF_MUTANTS, "all": {*OF_MUTANTS, *SMOKE, *REGRESSIONS}}
 
-@pytest.fixture(scope="module")
-def played() -> dict[int, Report]:
-    """The report of each seed."""
-    seeds = {*SMOKE, *REGRESSIONS, *(found for found in MUTANTS.values() if isinstance(found, int))}
-    reports: dict[int, Report] = {}
-    run_many(sorted(seeds), workers=1, on_report=reports.__setitem__)
-    return reports
+played = cache(run)
 
 
-@pytest.fixture(scope="module")
-def smoke(played: dict[int, Report]) -> Report:
-    return combine(played)
+@pytest.fixture(params=["of mutants", *long("all")])
+def smoke(request: pytest.FixtureRequest) -> Report:
+    """The reports of a set of seeds, added up."""
+    return combine({seed: played(seed) for seed in sorted(SEEDS[request.param])})
 
 
 def test_smoke_seeds_break_no_promise(smoke: Report) -> None:
@@ -73,18 +72,22 @@ def test_every_cluster_comes_back_once_the_faults_are_over(smoke: Report) -> Non
     assert not smoke.undecided
 
 
-def test_the_runs_are_not_hollow(smoke: Report) -> None:
+@pytest.mark.parametrize("smoke", long("all"), indirect=True)
+def test_nearly_every_kind_of_fault_happens(smoke: Report) -> None:
     missing = [kind for kind in COUNTED if not smoke.faults[kind]]
 
     assert len(missing) <= MISSING_MAX, f"{missing} happen in no run: `make mutants` chooses other seeds"
     assert smoke.seeds >= len(SMOKE)
+
+
+def test_the_runs_are_not_hollow(smoke: Report) -> None:
     assert smoke.operations_acknowledged > 100 * smoke.seeds
     assert smoke.elections > 2 * smoke.seeds
     assert smoke.simulated_seconds > 3 * smoke.seeds
     assert smoke.events > 1000 * smoke.seeds
 
 
-def test_a_seed_gives_the_same_run_in_every_process(played: dict[int, Report]) -> None:
+def test_a_seed_gives_the_same_run_in_every_process() -> None:
     """Whatever the hash seed is, and whatever was played before."""
     seeds = [str(seed) for seed in reversed(PLAYED_TWICE)]
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
@@ -92,7 +95,7 @@ def test_a_seed_gives_the_same_run_in_every_process(played: dict[int, Report]) -
     done = subprocess.run([sys.executable, "-c", PLAY, *seeds], env=environment, stdout=subprocess.PIPE, check=True)
 
     again = msgspec.json.decode(done.stdout, type=dict[int, Report])
-    assert again == {seed: played[seed] for seed in PLAYED_TWICE}
+    assert again == {seed: played(seed) for seed in PLAYED_TWICE}
     assert len({report.trace_digest for report in again.values()}) == len(PLAYED_TWICE)
 
 

@@ -8,6 +8,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from variants import long
 
 from aegis_replication.errors import StorageError
 from aegis_replication.log import EntryId, Kind, make_entry
@@ -146,7 +147,7 @@ def increment(name: bytes, sequence: int) -> bytes:
     return ask.encode_command(name * 16, sequence, 1, ask.Increment(b"n"))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [2, *long(0, 1, 3)])
 def test_restarts_and_power_cuts_leave_the_sessions_as_one_in_memory_has_them(seed: int) -> None:
     """Also which one is forgotten next, which depends on the order of their use."""
     random, disks = Random(seed), Disks()

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from storage_lab import Lab
+from variants import long
 
 from aegis_replication.errors import DiskFull
 from aegis_replication.ids import GroupId, LogIndex
@@ -296,7 +297,7 @@ def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
     life.check(life.lab.start())
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 12))])
 def test_a_power_cut_in_any_call_loses_nothing_acknowledged(seed: int) -> None:
     violations = list(cut_everywhere(range(seed, seed + 1)))
 

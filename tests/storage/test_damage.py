@@ -30,6 +30,7 @@ def lived_in() -> tuple[Lab, list[tuple[int, int, int]]]:
     return lab, places
 
 
+@pytest.mark.long
 def test_a_flipped_bit_in_any_record_is_put_right_or_of_a_known_entry() -> None:
     lab, places = lived_in()
     truth = Lab(memory=copy_of(lab.files)).start()[1]

@@ -7,6 +7,7 @@ from zlib import crc32
 
 import pytest
 from storage_lab import Lab, copy_of, forgotten
+from variants import long
 
 from aegis_replication.errors import CorruptRecord, StorageError
 from aegis_replication.log import Kind, LogWrite, RecoveredGroup
@@ -68,7 +69,7 @@ def is_true(found: dict[int, RecoveredGroup], truth: dict[int, RecoveredGroup]) 
     return True
 
 
-@pytest.mark.parametrize("what", ["bit", "byte"])
+@pytest.mark.parametrize("what", ["bit", *long("byte")])
 def test_whatever_is_damaged_is_put_right_known_or_refused_by_name(what: str) -> None:
     lab, truth, end = small_log()
     random = Random(3)
@@ -181,7 +182,7 @@ def test_what_was_put_right_is_so_on_the_disk() -> None:
         assert is_true(found, truth)
 
 
-@pytest.mark.parametrize("size", [2, 16, 40, 512])
+@pytest.mark.parametrize("size", [16, *long(2, 40, 512)])
 def test_a_smashed_piece_is_known_or_refused_and_never_believed(size: int) -> None:
     lab, truth, end = small_log()
     random = Random(size)

@@ -1,5 +1,7 @@
 """Do we lose what others lost? Power cuts at each acknowledgement, restarts under load, messages of long ago."""
 
+import pytest
+
 from aegis_replication.admin import Transfer
 from aegis_replication.consensus.changes import AddLearner, Remove
 from aegis_replication.consensus.config import RaftConfig
@@ -35,6 +37,7 @@ def test_a_majority_that_loses_what_it_has_not_flushed_loses_nothing_acknowledge
             assert cluster.get("k") == b"%d" % number, f"aside={aside}"
 
 
+@pytest.mark.long
 def test_all_nodes_start_again_and_again_while_snapshots_are_taken() -> None:
     """canonical/raft#199, redisraft#43: after a kill the log lay behind the snapshot, and the node didn't start."""
     cluster = Cluster(3, seed=3, config=SMALL_SNAPSHOTS, segment_bytes=16 * 1024)
