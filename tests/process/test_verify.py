@@ -1,8 +1,10 @@
 """Do real nodes answer as one register under real faults, and go on without their leader?"""
 
 import json
+import math
 
 import pytest
+import steady_time
 
 from aegis_replication.bench.failover import FailoverBench, run_failover
 from aegis_replication.cli.main import main
@@ -10,6 +12,12 @@ from aegis_replication.verify.plan import Fault
 from aegis_replication.verify.run import VerifyPlan, verify
 
 SEED = 20270117
+
+
+@pytest.fixture(autouse=True)
+def _real_time(monkeypatch):
+    """Let faults last as long as their plan says, however busy the event loop is."""
+    monkeypatch.setattr(steady_time, "WORK_SECONDS_MAX", math.inf)
 
 
 def say(line: str) -> None:

@@ -20,25 +20,32 @@ FOUND_BY: dict[str, int | str] = json.loads(Path(__file__).with_name("found_by.j
 SEEDS = {name: found for name, found in FOUND_BY.items() if isinstance(found, int)}
 TESTS = {name: found for name, found in FOUND_BY.items() if isinstance(found, str)}
 
-# Each mutant is built into a process of its own that has read the program, but no test yet. pytest warns that it can't
-# rewrite the package's assertions any more.
+# Each mutant is built into a copy of a process that has read the program and started pytest, but has read no test yet.
+# pytest warns that it can't rewrite the package's assertions any more.
 WITH_MUTANTS = """
-import gc, json, os, sys
+import contextlib, gc, json, os, sys
 import hypothesis, pytest, pytest_asyncio.plugin, pytest_timeout, xdist.scheduler
 from aegis_replication.simulation.mutants import find
 quiet = ["-q", "-x", "--tb=native", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
 plugins = ["--disable-plugin-autoload", "-p", "pytest_asyncio.plugin", "-p", "pytest_timeout"]
 plugins += ["-p", "aegis_replication.testing"]
-gc.freeze()
-tests, folder = json.loads(sys.argv[1]), sys.argv[2]
-for name, test in tests.items():
-    if os.fork() == 0:
-        os.dup2(os.open(os.path.join(folder, name), os.O_CREAT | os.O_WRONLY), 1)
-        with find(name).applied():
-            pytest.main([test, *quiet, *plugins, "--basetemp", os.path.join(folder, "tmp")])
-        sys.stdout.flush()
+tests, folder, applied = json.loads(sys.argv[1]), sys.argv[2], contextlib.ExitStack()
+
+class Copies:
+    def pytest_collection(self, session):
+        gc.freeze()
+        for name, test in tests.items():
+            if os.fork() == 0:
+                os.dup2(os.open(os.path.join(folder, name), os.O_CREAT | os.O_WRONLY), 1)
+                applied.enter_context(find(name).applied())
+                session.config.args = [test]
+                return
+            os.wait()
         os._exit(0)
-    os.wait()
+
+pytest.main([*quiet, *plugins, "--capture=sys", "--basetemp", os.path.join(folder, "tmp")], [Copies()])
+sys.stdout.flush()
+os._exit(0)
 """
 
 
