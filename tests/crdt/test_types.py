@@ -477,3 +477,11 @@ def test_slices_of_a_list_hold_plain_values() -> None:
     values.append([1], {"b": 2}, "c")
 
     assert values[0:2] == [[1], {"b": 2}]
+
+
+def test_none_is_a_value_of_a_multi_value_register_on_other_replicas_too() -> None:
+    here, there = MVRegister("a"), MVRegister("b")
+
+    there.merge(here.set(None))
+
+    assert there.value() == [None]

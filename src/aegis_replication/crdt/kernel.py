@@ -25,7 +25,8 @@ CausalContext = VersionVector
 ANCHOR: Final[Dot] = ("", 1)
 """The dot of a write without an actor. It is in no context: never removed, never replaced but by its better."""
 
-GONE: Final = None
+GONE: Final[Store] = {}
+"""Recognised by its identity, and never changed. None can't serve: it is a value of an MVRegister."""
 
 
 class Shape(enum.Enum):
