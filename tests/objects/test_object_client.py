@@ -44,6 +44,38 @@ async def test_objects_nest_in_maps_and_changes_take_read_contexts(lab, db):
     assert (await users.get("tags", ORSet), await users.at("absent", ORSet).length()) == ({"new"}, 0)
 
 
+@story()
+async def test_digests_are_equal_exactly_for_equal_copies(lab, db):
+    async def digests():
+        async with lab.client() as other:
+            return {await db.crdt(*SET, node="a").digest(), await other.crdt(*SET, node="b").digest()}
+
+    lab.isolate("a")
+    for node in "ab":
+        lab.do(node, SET, "add", node)
+    lab.heal()
+    lab.converge()
+    assert len(await digests()) == 1
+
+    lab.isolate("a")
+    lab.do("a", SET, "remove", "b")
+
+    assert len(await digests()) == 2
+
+
+@story()
+async def test_counts_beyond_64_bits_are_read_and_end_no_node(lab, db):
+    bag = db.crdt("bag", crdt.Bag)
+
+    for _ in range(3):
+        await bag.add("a", 2**63 - 1)
+
+    assert await bag.value() == {"a": 3 * (2**63 - 1)}
+    assert await bag.length() == 3 * (2**63 - 1)
+    with pytest.raises(errors.InvalidCommand):
+        await bag.elements()
+
+
 async def unanswered(lab, call):
     """Return the task of a call that its node has carried out, and whose answer was lost."""
     lab.drops = lambda source, target, packet: target.startswith("#")

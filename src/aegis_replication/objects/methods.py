@@ -90,6 +90,8 @@ def check_change(kind: str, method: str) -> None:
 
 def is_query(kind: str, method: str) -> bool:
     """Return whether `method` reads objects of type `kind`."""
+    if (kind, method) == ("Bag", "elements"):  # one small update could make that list fill the node's memory
+        return False
     return method in QUERIES and hasattr(KINDS[kind], QUERIES[method])
 
 
@@ -99,7 +101,7 @@ def encode_call(call: Call) -> bytes:
     named = {name: pack(value) for name, value in call.kwargs.items()}
     try:
         encoded = msgspec.msgpack.encode((path, call.method, [*map(pack, call.args)], named))
-    except (OverflowError, UnicodeError) as error:
+    except UnicodeError as error:
         raise InvalidArgument(f"an argument of {call.method} can't be sent ({error}): give it as bytes") from None
     _check_size(encoded)
     return encoded
@@ -168,5 +170,5 @@ def _invoke(target: Replica, attribute: str, call: Call) -> Any:
     """Call a method of `target`. The types look at all arguments before they change anything."""
     try:
         return getattr(target, attribute)(*call.args, **call.kwargs)
-    except (TypeError, AttributeError) as error:
-        raise InvalidCommand(f"wrong arguments for {target.NAME}.{call.method}: {error}") from None
+    except (TypeError, AttributeError, OverflowError) as error:
+        raise InvalidCommand(f"{target.NAME}.{call.method} can't be called so: {error}") from None

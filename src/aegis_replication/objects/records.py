@@ -5,8 +5,10 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
+from xxhash import xxh3_128_intdigest
 
 from aegis_replication.crdt import Delta, kernel
+from aegis_replication.crdt.delta import NOTHING
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 from aegis_replication.objects.marks import Marks, Number
 from aegis_replication.objects.methods import type_of
@@ -105,6 +107,15 @@ def _unite(store: kernel.Store, other: kernel.Store) -> None:
             _unite(store.setdefault(key, {}), below)
         else:
             store[key] = below
+
+
+def digest_of(state: Delta) -> Generator[int, None, bytes]:
+    """Return 16 bytes that are the same for equal states. `Delta.digest` would sort all entries in one step."""
+    total = xxh3_128_intdigest(Delta(state.kind, {}, state.context).to_bytes())
+    for entry, _, _ in kernel.parts(state.kind, state.store):
+        total ^= xxh3_128_intdigest(Delta(state.kind, entry, NOTHING).to_bytes())
+        yield 1
+    return total.to_bytes(16)
 
 
 def pieces_of(objects: Iterable[Copied], seen: Marks, piece_bytes: int) -> Iterator[Piece]:

@@ -14,22 +14,24 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import HybridTimestamp
 from aegis_replication.vector_clock.values import plain_scalar
 
-_LIST, _TUPLE, _SET, _DICT, _CONTEXT, _STAMP, _KIND, _READ = range(8)
+_LIST, _TUPLE, _SET, _DICT, _CONTEXT, _STAMP, _KIND, _READ, _LONG = range(9)
 _SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
 
 ARGUMENT_DEPTH_MAX: Final = 70
 _RESULT_DEPTH_MAX: Final = 2 * ARGUMENT_DEPTH_MAX  # a result holds arguments, inside of maps
+_LONG_CHARACTERS_MAX: Final = 40
 _LOGICAL_MAX: Final = 2**32  # of a stamp, so that later writes can count on from it
 
 
 def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
     """Return the form in which `value` travels. Raises InvalidArgument if it has none."""
     if type(value) in _SCALARS or type(value := plain_scalar(value)) in _SCALARS:
-        return value
+        is_long = type(value) is int and not -(2**63) <= value < 2**64  # as the sum in a counter may be
+        return [_LONG, hex(value)] if is_long else value
     if not depth:
         raise InvalidArgument("a value is nested too deeply, or holds itself: give a flatter one")
     tag, parts = _take_apart(value)
-    return [tag, *[each if type(each) in _SCALARS else pack(each, depth - 1) for each in parts]]
+    return [tag, *[each if type(each) is str else pack(each, depth - 1) for each in parts]]
 
 
 def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:
@@ -79,4 +81,17 @@ def _stamp(physical_ms: int, logical: int) -> HybridTimestamp:
     return HybridTimestamp(physical_ms, logical)
 
 
-_MAKERS: Final[dict[int, Any]] = {_CONTEXT: CausalContext.from_bytes, _STAMP: _stamp, _KIND: kind_named, _READ: Read}
+def _long(text: str) -> int:
+    """Return a whole number of more than 64 bits. Raises ValueError beyond any sum that a counter can reach."""
+    if len(text) > _LONG_CHARACTERS_MAX:
+        raise ValueError("a number is far too large")
+    return int(text, 16)
+
+
+_MAKERS: Final[dict[int, Any]] = {
+    _CONTEXT: CausalContext.from_bytes,
+    _STAMP: _stamp,
+    _KIND: kind_named,
+    _READ: Read,
+    _LONG: _long,
+}

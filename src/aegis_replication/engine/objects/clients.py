@@ -29,7 +29,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.objects import methods
 from aegis_replication.objects.marks import covers
-from aegis_replication.objects.records import BYTES_PER_COST, Work
+from aegis_replication.objects.records import BYTES_PER_COST, Work, digest_of
 from aegis_replication.objects.requests import (
     ROWS_PER_PAGE,
     WINDOW,
@@ -94,7 +94,7 @@ class Clients:
                 case Update():
                     outcome = yield from self._update_once(request)
                 case Query():
-                    outcome = wire.OK, self._query(request)
+                    outcome = wire.OK, (yield from self._query(request))
                     cost += self._store.find(request.name, request.kind).walking_cost
                 case Wait():
                     self._check_wait(request)
@@ -158,11 +158,14 @@ class Clients:
             yield len(change) // BYTES_PER_COST
         return None
 
-    def _query(self, query: Query) -> Answer:
+    def _query(self, query: Query) -> Generator[int, None, Answer]:
         """Return the answer to a query."""
         self._check_current(query)
         stored = self._store.find(query.name, query.kind)
-        result = msgspec.msgpack.encode(pack(methods.query(stored.replica, methods.decode_call(query.call))))
+        call = methods.decode_call(query.call)
+        if call.method == "digest":
+            return Answer((yield from digest_of(stored.replica.delta())), stored.marks)
+        result = msgspec.msgpack.encode(pack(methods.query(stored.replica, call)))
         if len(result) > _RESULT_BYTES_MAX:
             raise LimitExceeded(f"the value of object {query.name!r}", len(result), _RESULT_BYTES_MAX)
         return Answer(msgspec.Raw(result), stored.marks)

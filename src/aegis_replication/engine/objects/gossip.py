@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication.engine.objects.own_log import OwnLog
-from aegis_replication.errors import UNDECODABLE, AegisError, IncompatibleVersion, InvalidArgument
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument
 from aegis_replication.ids import NodeId
 from aegis_replication.objects.marks import Marks, Number, advance, covers
 from aegis_replication.objects.records import BYTES_PER_COST, Piece, Run, Work, read_copy
@@ -274,7 +274,7 @@ class Gossip:
             if store.is_next(run.actor, number):
                 try:
                     stored = store.learn(run.actor, number, change)
-                except AegisError as error:
+                except Exception as error:  # a change that ended its receivers would take the keys down with them
                     self._refuse(source, peer, error)
                     return
                 self._log.add_change(run.actor, number, change)
