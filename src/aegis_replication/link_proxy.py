@@ -15,8 +15,10 @@ from aegis_replication.errors import ProtocolError
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.handshake import take_hello
+from aegis_replication.transport.kinds import HTTP2_START
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.sockets import as_transport, tune_socket
+from aegis_replication.wire import LENGTH, MAGIC
 
 HELD_BYTES_MAX: Final = 1024 * 1024
 """How much of one connection waits in the proxy before it reads no more, so that the sender's socket fills up."""
@@ -35,6 +37,7 @@ class LinkProxy:
         self.targets = dict(targets)
         self.addresses: dict[NodeId, str] = {}  # those that the nodes are to be given instead, after `start`
         self._links = {(a, b): _Link() for a in self.targets for b in self.targets if a != b}
+        self.unknown = _Link()  # of callers that haven't said yet who they are
         self._ports: list[Port] = []
 
     async def start(self) -> None:
@@ -60,7 +63,7 @@ class LinkProxy:
         """Close everything."""
         for port in self._ports:
             port.close()
-        for link in self._links.values():
+        for link in (self.unknown, *self._links.values()):
             link.reset()
         await asyncio.sleep(0)
 
@@ -106,12 +109,12 @@ class LinkProxy:
         assert link is not None, f"no link from {source} to {target}: the nodes are {', '.join(self.targets)}"
         return link
 
-    def pipes_between(self, source: NodeId, target: NodeId) -> "tuple[_Pipe, _Pipe] | None":
+    def links_between(self, source: NodeId, target: NodeId) -> "tuple[_Link, _Link] | None":
         """Return both directions of a new connection from `source` to `target`; None if it is to be reset."""
         there, back = self._links.get((source, target)), self._links.get((target, source))
         if there is None or back is None or there.is_cut or back.is_cut:
             return None
-        return _Pipe(there), _Pipe(back)
+        return there, back
 
 
 class _Link:
@@ -183,6 +186,12 @@ class _Pipe:
         self._is_full = False  # the sink takes no more for now
         self._ended = False  # the source has closed; the sink is closed behind the last byte
         self._timer: asyncio.TimerHandle | None = None
+        link.pipes.add(self)
+
+    def move_to(self, link: _Link) -> None:
+        """Suffer the harm of `link` from now on."""
+        self._link.pipes.discard(self)
+        self._link = link
         link.pipes.add(self)
 
     def take(self, data: bytes) -> None:
@@ -301,31 +310,47 @@ class _Caller(_Side):
     def __init__(self, proxy: LinkProxy, target: NodeId) -> None:
         super().__init__()
         self._proxy, self._target = proxy, target
-        self._hello = bytearray()
+        self._start = bytearray()  # the caller's bytes up to its handshake
+        self._is_known = False  # the handshake has come
+        self._pipes = there, back = _Pipe(proxy.unknown), _Pipe(proxy.unknown)
+        there.other, back.other = back, there
         self._calling: asyncio.Task[None] | None = None
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Let the caller's bytes gather in its pipe."""
+        super().connection_made(transport)
+        self.attach(*self._pipes)
+
     def data_received(self, data: bytes) -> None:
-        """Find the target's pipes by the handshake, and pass on all bytes from its first one."""
-        if self.reads is not None:
-            self.reads.take(data)
+        """Find the connection's links by the handshake, and pass on all bytes from its first one.
+
+        Over gRPC the handshake comes only after the target has answered. Until then bytes pass unharmed.
+        """
+        there, back = self._pipes
+        if not self._is_known:
+            self._start += data
+            try:
+                self._find_links()
+            except ProtocolError:
+                there.reset()
+                return
+        there.take(data)
+        if self._calling is None and (self._is_known or self._start.startswith(HTTP2_START)):
+            self._calling = asyncio.get_running_loop().create_task(self._call(there, back))
+
+    def _find_links(self) -> None:
+        """Move the pipes to the caller's links once it has said who it is. Raises ProtocolError if it gets none."""
+        first = self._start.find(MAGIC) - LENGTH.size - 1 if self._start.startswith(HTTP2_START) else 0
+        if first < 0 or (hello := take_hello(self._start[first:])) is None:
+            if len(self._start) > HELD_BYTES_MAX:
+                raise ProtocolError("no handshake")
             return
-        self._hello += data
-        try:
-            hello = take_hello(bytearray(self._hello))
-        except ProtocolError:
-            self.transport.abort()
-            return
-        if hello is None:
-            return
-        pipes = self._proxy.pipes_between(hello.node, self._target)
-        if pipes is None:
-            self.transport.abort()
-            return
-        there, back = pipes
-        there.other, back.other = back, there
-        self.attach(there, back)
-        there.take(bytes(self._hello))
-        self._calling = asyncio.get_running_loop().create_task(self._call(there, back))
+        links = self._proxy.links_between(hello.node, self._target)
+        if links is None:
+            raise ProtocolError("the link is cut")
+        self._is_known = True
+        for pipe, link in zip(self._pipes, links):
+            pipe.move_to(link)
 
     async def _call(self, there: _Pipe, back: _Pipe) -> None:
         """Connect to the target, as soon as bytes may pass in both directions."""
@@ -345,8 +370,9 @@ class _Caller(_Side):
     def connection_lost(self, error: Exception | None) -> None:
         """Close the target's socket, or give up to connect to it."""
         super().connection_lost(error)
-        if self._calling is not None and self.writes is not None and self.writes.source is None:
-            self._calling.cancel()  # the caller gave up before the target was reached
+        if self.writes is not None and self.writes.source is None:  # the caller gave up before the target was reached
+            if self._calling is not None:
+                self._calling.cancel()
             self.writes.reset()
 
 

@@ -34,6 +34,7 @@ from aegis_replication.transport.kinds import (
     check_kind,
     check_not_http2,
     kind_of,
+    proxy_hint,
     with_scheme,
     without_scheme,
 )
@@ -90,7 +91,9 @@ class Connection:
                 packet = self._read_packet()
             except LimitExceeded:
                 check_not_http2(self._received)
-                raise ProtocolError(f"{address} doesn't speak as a node does: is this port the right one?") from None
+                raise ProtocolError(
+                    f"{address} doesn't speak as a node does: is this port the right one?" + proxy_hint(self._received)
+                ) from None
             self.hello = wire.decode_hello(packet[0], packet[1:])
             if self.hello.refusal:
                 raise Refused(f"{address} refused: {self.hello.refusal}")

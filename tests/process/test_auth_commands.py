@@ -98,7 +98,8 @@ def test_a_node_joins_with_the_token_of_an_admin_and_enforces_the_rules(cluster_
 
 
 @pytest.mark.parametrize(
-    ("transport", "scheme"), [("tcp", "aegis"), pytest.param("grpc", "grpc", marks=pytest.mark.long)]
+    ("transport", "scheme"),
+    [pytest.param("tcp", "aegis", marks=pytest.mark.tcp_only), pytest.param("grpc", "grpc", marks=pytest.mark.long)],
 )
 async def test_a_certificate_counts_as_the_user_of_its_name_and_a_nodes_as_an_admin(tmp_path, transport, scheme):
     authority = Authority.create(tmp_path / "certs")

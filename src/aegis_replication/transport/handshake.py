@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from aegis_replication.errors import ConfigError, ProtocolError
-from aegis_replication.transport.kinds import check_not_http2
+from aegis_replication.transport.kinds import check_not_http2, proxy_hint
 from aegis_replication.transport.reporting import quoted
 from aegis_replication.wire import (
     HELLO,
@@ -42,7 +42,10 @@ def take_hello(buffer: bytearray) -> Hello | None:
             raise ProtocolError("the other side speaks TLS, and this one has no certificate: see --tls-cert")
         check_not_http2(buffer)
         begins = quoted(bytes(buffer[:16]))
-        raise ProtocolError(f"the first packet is not an aegis handshake (it begins with {begins}): is the port right?")
+        raise ProtocolError(
+            f"the first packet is not an aegis handshake (it begins with {begins}): is the port right?"
+            + proxy_hint(buffer)
+        )
     after = LENGTH.size + size
     if len(buffer) < after:
         return None

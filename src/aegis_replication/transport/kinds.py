@@ -128,6 +128,11 @@ def check_not_http2(received: bytearray) -> None:
         raise ProtocolError('the answer is HTTP/2, as from a proxy: connect with grpc://, or [transport] kind = "grpc"')
 
 
+def proxy_hint(received: bytearray) -> str:
+    """Return a sentence to add to an error if `received` is an answer in HTTP/1, as proxies give to unknown bytes."""
+    return " If it is an HTTP/2 proxy, connect with grpc://" if received.startswith(b"HTTP/") else ""
+
+
 def is_grpc(transport: asyncio.BaseTransport) -> bool:
     """Return whether `transport` is a gRPC stream."""
     return bool(transport.get_extra_info("grpc"))

@@ -28,6 +28,7 @@ from aegis_replication.transport.reporting import quoted
 
 CLOSE_SECONDS: Final = 0.5  # for the other side to take the last bytes of a closed stream, and to end it
 
+_WRITE_FAILED: Final = "Internal error from Core"  # after a late write, grpc.aio may put this in place of any status
 _FRAME_HEAD_BYTES: Final = 9
 _CREDENTIALS: Final = struct.Struct("iII")  # process, user, group
 _CHANNEL_OPTIONS: Final = (
@@ -157,28 +158,29 @@ class _DialedStream(StreamTransport):
                     await call.wait_for_connection()
                     await call.done_writing()
                 await self.wait_idle(CLOSE_SECONDS)
+                self.abort()
+                await self._outside.ended.wait()
+                if isinstance(self.error, grpc.RpcError):
+                    self.error = self._explain(await call.code(), await call.details(), self._loop.time() - began)
             finally:
                 self.abort()
                 if self._deadline is not None:
                     self._deadline.cancel()
-                self._protocol.connection_lost(self._explain(self._loop.time() - began))
-            await self._outside.ended.wait()
+                self._protocol.connection_lost(self.error)
 
-    def _explain(self, seconds: float) -> Exception | None:
-        """Return why the stream has ended after `seconds`; None if the node or this side has closed it."""
-        error = self.error
-        if not isinstance(error, grpc.aio.AioRpcError):
-            return error
-        status = f"{error.code().name}: {quoted(error.details() or '', 120)}"
+    def _explain(self, code: grpc.StatusCode, details: str, seconds: float) -> Exception | None:
+        """Return why the call has ended with this status after `seconds`; None if the node has closed it."""
+        if code == grpc.StatusCode.OK:
+            return None
         if not self.has_received:
-            return ConnectionError(f"no node took the gRPC call ({status}); a proxy must route /{SERVICE}/ to one")
-        if not self._was_reset:
+            return ConnectionError(f"no node took the gRPC call: it must run, and a proxy must route /{SERVICE}/ to it")
+        if not self._was_reset or details == _WRITE_FAILED:
             return ConnectionError(
-                f"the gRPC stream broke after {seconds:.0f} s: the node died, or a proxy cuts long streams"
+                f"the gRPC stream broke after {seconds:.0f} s: the node has ended, or a proxy cuts long streams"
             )
         return StreamCut(
-            f"a proxy cut the gRPC stream after {seconds:.0f} s ({status}): if the node is running, switch off the "
-            f"proxy's time limits for /{SERVICE}/"
+            f"a proxy cut the gRPC stream after {seconds:.0f} s ({code.name}: {quoted(details, 120)}): if the node is "
+            f"running, switch off the proxy's size and time limits for /{SERVICE}/"
         )
 
 
