@@ -47,6 +47,7 @@ async def test_founders_that_disagree_about_shards_say_so(
     assert "disagree about [sharding]" in caplog.text
 
 
+@pytest.mark.tcp_only
 async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -54,6 +54,7 @@ for _name, _text in (
 # The replicated state is millions of small objects that live for long: collecting them often costs a third of the
 # throughput and frees nothing.
 _GC_THRESHOLDS = (50_000, 50, 100)
+_FAILED_STOP_SECONDS = 5.0  # for a node that has failed to close its ports; its disk may hang
 _SWITCH_SECONDS = 0.0005  # a snapshot's last flush runs in a thread: it must not hold up the loop for 5 ms
 
 
@@ -261,6 +262,8 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         signal.signal(number, signal.SIG_IGN)
     if failed.done():
         reason = failed.result()
+        if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
+            await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
         what = "" if isinstance(reason, EXPECTED_FAILURES) else "a bug of ours, "
         tell(node.id, f"stopped by itself ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
         return endings.ERROR

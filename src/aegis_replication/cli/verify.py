@@ -48,6 +48,7 @@ def verify(
     keys: int | None = None,
     history: Path | None = None,
     check: Path | None = None,
+    transport: Literal["tcp", "grpc"] = "tcp",
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
     quiet: Annotated[bool, Parameter(negative=())] = False,
@@ -85,6 +86,8 @@ def verify(
         Write all requests and answers to this file, as JSON lines.
     check
         Judge the history in this file; nothing is started.
+    transport
+        How nodes and clients talk to each other.
     loop
         The nodes' event loop.
     data
@@ -101,6 +104,7 @@ def verify(
         seconds=seconds,
         faults=faults_of(faults, workload),
         seed=seed,
+        transport=transport,
         loop=loop,
         workload=workload,
         shards=shards,

@@ -137,9 +137,7 @@ class Changes:
     async def _ask(self, change: Callable[[Client], Awaitable[object]]) -> None:
         while True:
             try:
-                async with connect(
-                    f"aegis://{self._cluster.endpoints}", cluster=CLUSTER, timeout=_ASK_SECONDS
-                ) as operator:
+                async with connect(self._cluster.url, cluster=CLUSTER, timeout=_ASK_SECONDS) as operator:
                     await change(operator)
                 return
             except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded):

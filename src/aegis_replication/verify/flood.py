@@ -28,7 +28,7 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
     value = bytes(_VALUE_BYTES)
     came: Counter[str] = Counter(written=0, refused=0, unanswered=0)
 
-    async with connect(f"aegis://{endpoints}", cluster=cluster) as database:
+    async with connect(endpoints, cluster=cluster) as database:
 
         async def press(number: int) -> None:
             while (left := until - loop.time()) > 0:

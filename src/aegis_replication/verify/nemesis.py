@@ -262,7 +262,7 @@ class Nemesis:
         grown: Counter[str] = Counter()
         watching = asyncio.create_task(watch_growth([*self._cluster.nodes.values()], grown))
         try:
-            came = await flood(self._cluster.endpoints, CLUSTER, fault.lasts_s)
+            came = await flood(self._cluster.url, CLUSTER, fault.lasts_s)
         finally:
             watching.cancel()
         most = max(grown.values(), default=0)

@@ -16,6 +16,7 @@ from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.link_proxy import LinkProxy
 from aegis_replication.processes import LocalProcesses, local_sharding
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.verify.bank import Bank, BankClient
 from aegis_replication.verify.changes import CLUSTER, trouble_path
 from aegis_replication.verify.faulty_node import ENVIRONMENT
@@ -52,6 +53,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     faults: tuple[str, ...] = ("kill", "pause", "partition")
     seed: int = 0
     loop: str = "auto"
+    transport: TransportKind = "tcp"
     workload: str = "register"  # or "bank", or "crdt"
     shards: int | None = None
 
@@ -191,6 +193,7 @@ class _Run:
             count=plan.nodes,
             sharding=local_sharding(plan.shards, plan.nodes),
             options=("--cluster", CLUSTER, "--loop", plan.loop),
+            transport=plan.transport,
             environment=_SETTINGS,
             launcher=(sys.executable, "-m", "aegis_replication.verify.faulty_node"),
         )
@@ -278,7 +281,7 @@ class _Run:
         return ""
 
     def _connect(self) -> Any:
-        return connect(f"aegis://{self.cluster.endpoints}", cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
+        return connect(self.cluster.url, cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
 
     async def _term(self) -> int:
         """Return the sum of the terms of all groups."""

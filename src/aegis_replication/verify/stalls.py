@@ -143,7 +143,7 @@ class Watch:
     async def _ask(self, name: NodeId, node: NodeProcess, pid: int) -> None:
         """Wait for the first answer of a node that has just been started."""
         try:
-            await asyncio.to_thread(ask_status, node.client_address, timeout=_ASK_SECONDS)
+            await asyncio.to_thread(ask_status, self._cluster.url_of(node), timeout=_ASK_SECONDS)
             self._answered[name] = pid
         except AegisError:
             await asyncio.sleep(_LOOK_SECONDS)

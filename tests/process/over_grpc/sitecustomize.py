@@ -1,12 +1,9 @@
 """Make gRPC the default transport of every Python process with this folder in PYTHONPATH, for `make test-grpc`."""
 
-import atexit
 import os
 import sys
-import warnings
 
 os.environ["AEGIS_TRANSPORT__KIND"] = "grpc"
-atexit.register(warnings.simplefilter, "ignore", ResourceWarning)  # of the sockets that keep free ports free
 
 if "aegis_replication.verify.faulty_node" not in sys.orig_argv:  # it replaces the clock before it imports a node
     from aegis_replication import local, sync
