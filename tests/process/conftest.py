@@ -122,7 +122,6 @@ class Load:
         self._random = Random(seed)
         self._tasks = tasks
         self._ending = False
-        self._ended = asyncio.Event()
         self.written: dict[bytes, bytes] = {}
         # By task: what the number must hold at least and at most (a write of unknown outcome leaves both open).
         self.least = [0] * tasks
@@ -134,12 +133,9 @@ class Load:
 
     async def run(self) -> None:
         """Until `end`."""
-        try:
-            async with asyncio.TaskGroup() as group:
-                for task in range(self._tasks):
-                    group.create_task(self._write(task))
-        finally:
-            self._ended.set()
+        async with asyncio.TaskGroup() as group:
+            for task in range(self._tasks):
+                group.create_task(self._write(task))
 
     def end(self) -> None:
         """Begin nothing new."""
@@ -184,7 +180,7 @@ class Load:
     async def find_lost(self) -> list[str]:
         """End the load, and return what was acknowledged and isn't there, by linearizable reads."""
         self.end()
-        await self._ended.wait()  # a write under way would change a count between the read and the comparison
+        await asyncio.wait([self.running])  # a write under way would change a count that is being compared
         keys = sorted(self.written)
         lost = list(self.troubles)
         for first in range(0, len(keys), 500):

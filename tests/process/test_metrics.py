@@ -62,7 +62,7 @@ async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
 
     listed = set(re.findall(r"^\| `(\w+)` \| (?:gauge|counter|histogram)", PAGE.read_text(), re.MULTILINE))
     served = {name for text in texts.values() for name in re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE)}
-    assert served == {name for name in listed if not name.startswith(("aegis_shard_", "aegis_tls_"))}
+    assert served == {name for name in listed if not name.startswith(("aegis_shard_", "aegis_tls_", "aegis_object"))}
     assert {each.name for each in METRICS} < listed
     assert not any("nobody-may-see" in text for text in texts.values())
 

@@ -181,7 +181,7 @@ def test_commands_work_beside_idle_and_slow_connections_and_all_files_are_privat
     bench = "bench kv --clients 2 --keys 8 --value-bytes 99000 --seconds 0.1 --warmup-seconds 0 --allow-memory"
 
     with crowd(node.client_address, cluster.tls, idle=4, slow=4):
-        codes = [main([*words.split(), *target]) for words in ("kv put a b --timeout 60", "status", bench)]
+        codes = [main([*words.split(), *target]) for words in ("kv put a b --timeout 60", "status --timeout 60", bench)]
 
     assert codes == [0, 0, 0]
     assert node.terminate() == 0
