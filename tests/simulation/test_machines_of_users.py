@@ -15,7 +15,7 @@ from aegis_replication.simulation.subject import draw_call, find_subject
 MACHINES = Path(__file__).with_name("machines_of_users.py")
 
 
-@pytest.mark.parametrize("seeds", [[7, 42], *long([35, 40])], ids=str)
+@pytest.mark.parametrize("seeds", [[7, 42], *long([7, 35, 40, 42])], ids=str)
 def test_a_good_machine_passes_in_both_processes(seeds: list[int]) -> None:
     report = run_many(seeds, machine=f"{MACHINES}:Shop")
 
