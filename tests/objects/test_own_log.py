@@ -4,6 +4,7 @@ import pytest
 from object_lab import Lab
 
 from aegis_replication import wire
+from aegis_replication.ids import OWN_GROUP
 from aegis_replication.simulation.checkers.objects import COUNTER, SET
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS, DiskSpeed
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
@@ -133,3 +134,10 @@ def test_damaged_objects_are_fetched_from_peers_and_stop_a_lone_node(directory, 
     assert lab.objects("a").warning == ""
     assert lab.values(SET) == [{"needle", *range(20)}] * 2
     assert damaged(1, directory, **limits).hosts["a"].state == "refused"
+
+
+def test_a_damaged_entry_behind_a_snapshot_does_not_keep_the_log_from_being_recycled():
+    lab = damaged(1, LOG, snapshot_log_bytes=900)
+
+    assert lab.values(SET) == [{"needle", *range(20)}]
+    assert not lab.hosts["a"].storage._wal.live.of(OWN_GROUP).damaged

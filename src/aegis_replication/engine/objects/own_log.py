@@ -175,7 +175,7 @@ class OwnLog:
             raise IncompatibleVersion(
                 f"the objects of node {self._node} were written by a later program ({error}): start that one"
             ) from None
-        if self.damage:  # a snapshot is due, behind which the damaged entries are forgotten
+        if self.damage or found.damaged:  # a snapshot is due: the log recycles no segment with a damaged entry
             self._logged_bytes = self._store.limits.snapshot_log_bytes + self._snapshot_bytes
             self._tail.clear()
             self._tail_bytes = 0
