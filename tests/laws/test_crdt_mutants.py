@@ -238,10 +238,10 @@ def order_siblings_by_arrival(patch: Patch) -> None:
     class Unsorted(fugue.Tree):
         __slots__ = ()
 
-        def __init__(self, store: Any, context: Any) -> None:
-            super().__init__(store, context)
+        def build(self, context: Any) -> Any:
+            yield from super().build(context)
             for siblings in self._children.values():
-                siblings.sort(key=[*store].index)
+                siblings.sort(key=[*self._store].index)
 
     patch.setattr(sequence, "Tree", Unsorted)
 

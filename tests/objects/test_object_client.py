@@ -1,6 +1,7 @@
 """The real client of objects, against simulated nodes in virtual time."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from object_lab import Lab, story
@@ -264,3 +265,39 @@ def test_a_node_that_is_no_member_takes_no_update():
     lab.add_node("b")
 
     assert lab.do("b", COUNTER, "increment") == wire.DROPPED
+
+
+@story(nodes=1)
+async def test_properties_are_read_by_calls(lab, db):
+    users = db.crdt("users", ORMap)
+    name = users.at("ann", crdt.LWWRegister)
+
+    await name.set("Ann", 7)
+
+    assert (await name.is_set(), await name.timestamp(), await users.kinds("ann")) == (True, 7, [crdt.LWWRegister])
+    assert await db.crdt("title", crdt.MVRegister).has_conflict() is False
+
+
+@story(nodes=1)
+async def test_a_map_keeps_nothing_of_objects_that_were_emptied(lab, db):
+    tags = db.crdt("users", ORMap).at("ann", ORMap).at("tags", ORSet)
+
+    await tags.add("new")
+    await tags.remove("new")
+
+    assert not lab.replica("a", ("users", "ORMap")).has_field("ann", ORMap)
+
+
+@story(nodes=2)
+async def test_no_call_orders_a_merged_text_in_one_step(lab, db):
+    notes = db.crdt("notes", ORMap, node="b")
+    here, there = notes.at("n", Text), db.crdt("notes", ORMap, node="a").at("n", Text)
+    await there.append("x" * 200)
+    context = (await here.read()).context
+
+    with patch("aegis_replication.crdt.sequence.deque", side_effect=AssertionError("all steps at once")):
+        for call in (notes.value, here.length, lambda: notes.get("n", Text), lambda: here.delete(0, context=context)):
+            await there.append("y")
+            await call()
+
+    assert await here.value() == "x" * 199 + "yyyy"

@@ -8,7 +8,7 @@ Unlike in the paper a new element never hangs on a deleted one: it stands betwee
 the right of the first or on the left of the second. So what was deleted long ago gets no new children, and may go.
 """
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -44,34 +44,43 @@ class Erase(NamedTuple):
 class Tree:
     """What a store says, ready to be walked. Made anew after a merge, kept up to date by local changes."""
 
-    __slots__ = ("_store", "_firsts", "_erased", "_children", "_right_of")
+    __slots__ = ("_store", "_firsts", "_erased", "_children", "_hung", "_right_of")
 
-    def __init__(self, store: Store, context: CausalContext) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
         # Actor -> the first numbers of its runs, sorted.
         self._firsts: dict[str, list[int]] = {}
+        self._erased: dict[str, Runs] = {}
+        # (element, side) -> the runs that hang there, sorted; without each run's own next element.
+        self._children: dict[tuple[Dot, int], list[Dot]] = {}
+        # Run -> the offsets of its elements on which something hung when the tree was built, sorted.
+        self._hung: dict[Dot, list[int]] = {}
+        # Element -> one that it is in the right subtree of, if that is known: who types backwards climbs no chain.
+        self._right_of: dict[Dot, Dot] = {}
+
+    def build(self, context: CausalContext) -> Iterator[None]:
+        """Fill the tree from its store, one entry in each step. Exhaust the steps before any other call."""
         erased: dict[str, Runs] = {}
-        for (actor, number), entry in store.items():
+        for (actor, number), entry in self._store.items():
             if type(entry) is Run:
                 self._firsts.setdefault(actor, []).append(number)
             else:
                 for target, first, last in entry.targets:
                     erased.setdefault(target, []).append((first, last))
+            yield
         for firsts in self._firsts.values():
             firsts.sort()
         self._erased = {actor: run_sets.normalised(found) for actor, found in erased.items()}
-        # Element -> one that it is in the right subtree of, if that is known: who types backwards climbs no chain.
-        self._right_of: dict[Dot, Dot] = {}
-        # (element, side) -> the runs that hang there, sorted; without each run's own next element.
-        self._children: dict[tuple[Dot, int], list[Dot]] = {}
-        for dot, entry in store.items():
-            if type(entry) is Run:
-                place = self._place(entry, context)
-                if place is not None:
-                    self._children.setdefault(place, []).append(dot)
-        for siblings in self._children.values():
+        for dot, entry in self._store.items():
+            if type(entry) is Run and (place := self._place(entry, context)) is not None:
+                self._children.setdefault(place, []).append(dot)
+            yield
+        for (parent, _), siblings in self._children.items():
             if len(siblings) > 1:
                 siblings.sort(key=self._made_as)
+            if (run := self.run_of(parent)) is not None:
+                insort(self._hung.setdefault(run, []), parent[1] - run[1])
+            yield
 
     def run_of(self, dot: Dot) -> Dot | None:
         """The first dot of the run that the element is in."""
@@ -111,8 +120,8 @@ class Tree:
             yield low - number, high - number + 1
 
     def walk(self) -> Iterator[tuple[Dot, int, int]]:
-        """All elements in order, as stretches (run, start, after), deleted ones included."""
-        hung = self._hung()
+        """All elements in order, as stretches (run, start, after), deleted ones included. Once, after `build`."""
+        hung, self._hung = self._hung, {}
         # What is left to do, the next on top: (run, start, after), or with after = -1 the rest of the run's subtree.
         stack: list[tuple[Dot, int, int]] = [(dot, 0, -1) for dot in reversed(self._children.get((ROOT, RIGHT), []))]
         while stack:
@@ -150,14 +159,6 @@ class Tree:
     def _made_as(self, first: Dot) -> Dot:
         """The dot that orders a run among its siblings."""
         return self._store[first].first or first
-
-    def _hung(self) -> dict[Dot, list[int]]:
-        """Run -> the offsets of its elements on which something hangs, sorted."""
-        offsets: dict[Dot, set[int]] = {}
-        for parent, _ in self._children:
-            if parent != ROOT and (first := self.run_of(parent)) is not None:
-                offsets.setdefault(first, set()).add(parent[1] - first[1])
-        return {first: sorted(found) for first, found in offsets.items()}
 
     def _place(self, run: Run, context: CausalContext) -> tuple[Dot, int] | None:
         """Where the run hangs; None: its parent has not come yet, so it isn't shown."""

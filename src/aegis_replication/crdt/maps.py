@@ -219,6 +219,21 @@ class ORMap(Replica):
         """The keys in the order of their bytes."""
         return sorted({field[1] for field in self._store if self._has(field)}, key=canonical)
 
+    def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
+        """Prepare all objects in the map for a read."""
+        for name, key in [*self._store]:
+            if issubclass(kind := kind_named(name), Replica):
+                yield from self.at(key, kind).prepare()
+            yield
+
+    def has_field(self, key: Any, kind: type[Replica]) -> bool:
+        """Return whether the map keeps an object of that type under `key`, be it one that shows nothing."""
+        return (kind.NAME, checked_key(key)) in self._store
+
+    def release(self, key: Any) -> None:
+        """Free the objects under `key` that are empty, unless somebody holds them."""
+        self._rest(self._fields(key))
+
     def kinds(self, key: Any) -> list[type[Replica]]:
         """The types of what is under `key`, by name."""
         found = sorted(field[0] for field in self._fields(key) if self._has(field))

@@ -1,7 +1,7 @@
 """What can every replicated type do? The base of all types: merge, deltas, contexts, bytes, watching, collecting."""
 
 import base64
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -103,6 +103,13 @@ class Replica(Kind):
     def read(self) -> Read:
         """The value, and the context that a remote client brings back with its change."""
         return Read(self.value(), self.context())
+
+    def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
+        """Do in short steps what the next read, or change with this read context, would do at once.
+
+        For event loops that must not stand still. The replica must not be used between the steps.
+        """
+        return iter(())
 
     def context(self) -> CausalContext:
         """All dots seen so far: tell it to a peer, and its `delta(context)` brings this replica level."""

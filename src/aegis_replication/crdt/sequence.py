@@ -1,7 +1,8 @@
 """How do several people edit one list or one text at once? A list and a text over Fugue's tree."""
 
+from collections import deque
 from collections.abc import Iterator
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 
 from aegis_replication.arguments import whole_number
 from aegis_replication.crdt.delta import Delta
@@ -14,11 +15,13 @@ from aegis_replication.errors import ActorReused, InvalidArgument
 from aegis_replication.vector_clock import Dot, VersionVector
 from aegis_replication.vector_clock.codec import actor_id, count
 
+_STEP_ELEMENTS: Final = 64  # of one step of `prepare`
+
 
 class Sequence(Replica):
     """What lists and texts share: positions, inserting, deleting, collecting."""
 
-    __slots__ = ("_tree", "_dots", "_content")
+    __slots__ = ("_tree", "_dots", "_content", "_prepared")
     EMPTY: ClassVar[Content] = ()
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
@@ -27,6 +30,8 @@ class Sequence(Replica):
         self._tree: Tree | None = None
         self._dots: list[Dot] = []
         self._content: list[Any] = []
+        # The read context that `prepare` was given, and what it shows; until the next change uses it.
+        self._prepared: tuple[CausalContext, Self] | None = None
 
     def __len__(self) -> int:
         return len(self._visible())
@@ -50,6 +55,31 @@ class Sequence(Replica):
             self._forget_caches()
         # The tree's list of what is erased is only read when it is made, and then the store has it.
         return self._emit({dot: self._store[dot]})
+
+    def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
+        """Put the visible elements in order, as is needed after each merge: one pass over all runs."""
+        if context is not None:
+            shown = self._made(self._parts()._replace(store={}, context=self._check_read(context)), None)
+            yield from _copy_seen(self._store, shown._context, shown._store)
+            yield from shown.prepare()
+            self._prepared = context, shown
+        elif self._tree is None:
+            while self._dots:  # freeing millions at once takes long, too
+                del self._dots[-_STEP_ELEMENTS:], self._content[-_STEP_ELEMENTS:]
+                yield
+            tree = Tree(self._store)
+            yield from tree.build(self._context)
+            for first, start, after in tree.walk():
+                actor, number = first
+                for low, high in tree.visible(first, start, after):
+                    while low < high:
+                        end = min(low + _STEP_ELEMENTS, high)
+                        self._dots += [(actor, number + offset) for offset in range(low, end)]
+                        self._content += self._store[first].content[low:end]
+                        low = end
+                        yield
+                yield
+            self._tree = tree
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
@@ -132,30 +162,19 @@ class Sequence(Replica):
 
     def _as_read(self, context: CausalContext) -> Self:
         """What a client with this read context was shown."""
-        context = self._check_read(context)
-        store: Store = {}
-        for dot, entry in self._store.items():
-            if type(entry) is not Run:
-                if dot in context:
-                    store[dot] = entry
-            elif length := _length_in(context, dot, entry):
-                store[dot] = entry if length == len(entry.content) else entry._replace(content=entry.content[:length])
-        return self._made(self._parts()._replace(store=store, context=context), None)
+        while self._prepared is None or self._prepared[0] is not context:
+            deque(self.prepare(context), maxlen=0)
+        (_, shown), self._prepared = self._prepared, None
+        return shown
 
     def _visible(self) -> list[Dot]:
-        """The dots of the visible elements, in order. Made anew after a merge: one pass over all runs."""
+        """The dots of the visible elements, in order."""
         if self._tree is None:
-            self._tree = tree = Tree(self._store, self._context)
-            self._dots, self._content = [], []
-            for first, start, after in tree.walk():
-                for low, high in tree.visible(first, start, after):
-                    actor, number = first
-                    self._dots += [(actor, number + offset) for offset in range(low, high)]
-                    self._content += self._store[first].content[low:high]
+            deque(self.prepare(), maxlen=0)
         return self._dots
 
     def _forget_caches(self) -> None:
-        self._tree = None
+        self._tree = self._prepared = None
 
     def _checked_index(self, index: int, last: int) -> int:
         number = whole_number(index)
@@ -245,7 +264,8 @@ def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
     """Runs that are deleted as a whole, and on which nothing hangs; then deletes that have nothing left to say."""
     erased = _erased(store, cut)
     while True:
-        tree = Tree(store, cut)
+        tree = Tree(store)
+        deque(tree.build(cut), maxlen=0)
         dead = [
             dot
             for dot, entry in store.items()
@@ -302,6 +322,17 @@ def _erased(store: Store, cut: CausalContext | None) -> VersionVector:
 
 def _covers(seen: CausalContext, dot: Dot, run: Run) -> bool:
     return seen.covers(VersionVector.of_runs([(dot[0], dot[1], dot[1] + len(run.content) - 1)]))
+
+
+def _copy_seen(store: Store, seen: CausalContext, target: Store) -> Iterator[None]:
+    """Copy the entries of `store` to `target` as far as they were `seen`, one in each step."""
+    for dot, entry in store.items():
+        if type(entry) is not Run:
+            if dot in seen:
+                target[dot] = entry
+        elif length := _length_in(seen, dot, entry):
+            target[dot] = entry if length == len(entry.content) else entry._replace(content=entry.content[:length])
+        yield
 
 
 def _length_in(seen: CausalContext, dot: Dot, run: Run) -> int:

@@ -1,15 +1,18 @@
 """The methods of each type that clients may call, a call as bytes, and carrying one out on a replica."""
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from aegis_replication.crdt import KINDS, Delta, ORMap, Read, Replica
+from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Read, Replica, Text
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.objects.values import ARGUMENT_DEPTH_MAX, pack, unpack
 
 CALL_BYTES_MAX: Final = 256 * 1024
 PATH_STEPS_MAX: Final = 16
+_STEPS_PER_COST: Final = 16  # of `Replica.prepare`
 
 CHANGES: Final = {
     "GCounter": ("increment",),
@@ -35,10 +38,11 @@ CHANGES: Final = {
 
 QUERIES: Final = {
     **{name: name for name in ("value", "read", "digest", "get", "keys", "items", "elements", "count", "is_removed")},
+    **{name: name for name in ("kinds", "is_set", "timestamp", "has_conflict", "value_count")},
     "contains": "__contains__",
     "length": "__len__",
 }
-"""The methods that read, where a type has them: as clients call them, and as the types do."""
+"""The methods and properties that read, where a type has them: as clients call them, and as the types do."""
 
 COUNTING: Final = ("increment", "decrement")
 """The changes whose effect doesn't depend on what the node has seen."""
@@ -131,32 +135,58 @@ def _check_size(encoded: bytes) -> None:
         raise LimitExceeded("a call of an object", len(encoded), CALL_BYTES_MAX)
 
 
+def prepare(root: Replica, call: Call) -> Iterator[int]:
+    """Order the lists and texts that a call needs, and yield the costs. At once, that could outlast an election."""
+    if not isinstance(root, ORMap | List | Text):
+        return
+    target, context = _find(root, call.path), call.kwargs.get("context")
+    if target.actor is None:  # an absent object, which would refuse the context
+        return
+    if not isinstance(target, ORMap) or call.method in ("value", "read"):
+        steps = target.prepare(context if isinstance(context, CausalContext) else None)
+        yield from (1 for _ in islice(steps, _STEPS_PER_COST, None, _STEPS_PER_COST))
+    elif call.method == "get" and call.args:
+        for kind in target.kinds(call.args[0]):
+            yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
+
+
 def change(root: Replica, call: Call, wall_ms: int) -> Delta:
     """Carry out a change and return its delta. A write without a timestamp gets `wall_ms`. An error changes nothing."""
-    target = root
-    for key, kind in call.path:
-        target = _as_map(target).at(key, type_of(kind))
+    if not call.path:
+        return _change_target(root, call, wall_ms)
+    (key, kind), outer = call.path[0], _as_map(root)
+    delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
+    outer.release(key)
+    return delta
+
+
+def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
+    """Carry out a change on the object at the end of its path."""
     check_change(target.NAME, call.method)
     place = _TIMESTAMP_AT.get((target.NAME, call.method))
     if place is not None and call.args[place:] in ((), (None,)) and call.kwargs.get("timestamp") is None:
         call = call._replace(args=call.args[:place], kwargs=call.kwargs | {"timestamp": wall_ms})
     delta: Delta = _invoke(target, call.method, call)
-    root.end_rounds()
+    target.end_rounds()
     return delta
 
 
 def query(root: Replica, call: Call) -> Any:
     """Return the result of a method that reads. Raises InvalidArgument."""
-    target = root
-    for key, name in call.path:
-        outer, kind = _as_map(target), type_of(name)
-        # `at` would leave an empty field behind for each absent key that is read.
-        target = (outer if kind in outer.kinds(key) else ORMap()).at(key, kind)
+    target = _find(root, call.path)
     if not is_query(target.NAME, call.method):
         raise InvalidCommand(f"{call.method!r} doesn't read {target.NAME} in this program: call value")
     if call.method == "read":
         return Read(target.value(), root.context())
     return _invoke(target, QUERIES[call.method], call)
+
+
+def _find(target: Replica, path: Path) -> Replica:
+    """Return the object at the end of `path`, or an empty one that no map keeps. Raises InvalidArgument."""
+    for key, name in path:
+        outer, kind = _as_map(target), type_of(name)
+        target = (outer if outer.has_field(key, kind) else ORMap()).at(key, kind)
+    return target
 
 
 def _as_map(replica: Replica) -> ORMap:
@@ -167,8 +197,9 @@ def _as_map(replica: Replica) -> ORMap:
 
 
 def _invoke(target: Replica, attribute: str, call: Call) -> Any:
-    """Call a method of `target`. The types look at all arguments before they change anything."""
+    """Call a method or property of `target`. The types look at all arguments before they change anything."""
     try:
-        return getattr(target, attribute)(*call.args, **call.kwargs)
+        found = getattr(type(target), attribute)
+        return getattr(found, "fget", found)(target, *call.args, **call.kwargs)
     except (TypeError, AttributeError, OverflowError) as error:
         raise InvalidCommand(f"{target.NAME}.{call.method} can't be called so: {error}") from None

@@ -148,8 +148,7 @@ class ObjectStore:
             if stored.size_bytes > limits.object_bytes:
                 what = f"object {name!r}, which takes only removals now,"
                 raise LimitExceeded(what, stored.size_bytes, limits.object_bytes)
-        if call.method in ("insert", "append", "delete"):  # after a merge, these order the whole sequence anew
-            yield stored.walking_cost
+        yield from methods.prepare(stored.replica, call)
         self._before_change(id)
         delta = methods.change(stored.replica, call, wall_ms)
         if delta.is_empty:

@@ -165,6 +165,7 @@ class Clients:
         call = methods.decode_call(query.call)
         if call.method == "digest":
             return Answer((yield from digest_of(stored.replica.delta())), stored.marks)
+        yield from methods.prepare(stored.replica, call)
         result = msgspec.msgpack.encode(pack(methods.query(stored.replica, call)))
         if len(result) > _RESULT_BYTES_MAX:
             raise LimitExceeded(f"the value of object {query.name!r}", len(result), _RESULT_BYTES_MAX)
