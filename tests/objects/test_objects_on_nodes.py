@@ -1,5 +1,6 @@
 """Objects on real nodes in this program, beside keys."""
 
+import asyncio
 import shutil
 import subprocess
 import sys
@@ -10,13 +11,14 @@ import pytest
 from object_samples import CALLS
 
 import aegis_replication as aegis
-from aegis_replication import crdt, sync, wire
+from aegis_replication import crdt, errors, sync, wire
 from aegis_replication.access import Role
 from aegis_replication.cli.main import main
 from aegis_replication.crdt import ORSet, PNCounter
 from aegis_replication.ids import OWN_GROUP
+from aegis_replication.management import SetNodeState
 from aegis_replication.node.figures import node_figures
-from aegis_replication.objects.requests import Listing, Open, Query, Update, Wait
+from aegis_replication.objects.requests import Export, Leave, Listing, Open, Query, Update, Wait
 from aegis_replication.security.permissions import Permissions
 from aegis_replication.security.rights import Rights
 
@@ -88,12 +90,14 @@ async def test_the_golden_objects_load_and_pass_the_offline_tools(tmp_path, capf
     """The directory holds the samples twice: in a snapshot, and in the log behind it."""
     data = shutil.copytree(GOLDEN, tmp_path / "data")
 
-    async with aegis.open(data, timeout=HUNG) as db:
+    async with aegis.open(data, timeout=HUNG) as db, aegis.open(None, timeout=HUNG) as new:
+        await new.import_crdts((GOLDEN.parent / "export-1.objects").read_bytes())
         for name, calls in CALLS.items():
             alone = getattr(crdt, name)("alone")
             for method, *args in calls:
                 getattr(alone, method)(*args)
             assert [await db.crdt(f"{at}/{name}", name).value() for at in ("snapshot", "log")] == [alone.value()] * 2
+            assert await new.crdt(f"log/{name}", name).value() == alone.value()
 
     (snapshot,) = (data / "snapshots").glob(f"{OWN_GROUP}-*")
     assert main(["wal", "verify", str(data)]) == 0
@@ -112,3 +116,59 @@ def test_objects_need_the_roles_of_keys_of_their_names(name):
     reads = Query(name, "GSet", b"", {}), Wait(name, "GSet", "changed", "one", {}, 0), Listing(name)
     assert allowed(wire.OBJECT_UPDATE, Open(name), Update(name, "GSet", b"", {}, b"", 1, 1)) == {name == "w1"}
     assert allowed(wire.OBJECT_QUERY, *reads) == {name in ("r1", "w1")}
+    assert allowed(wire.OBJECT_UPDATE, Leave(name)) | allowed(wire.OBJECT_QUERY, Export(name, 1, 0)) == {False}
+
+
+async def test_a_running_node_is_removed_only_when_another_has_its_changes():
+    async with aegis.LocalCluster(3, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.transfer_leader("n1")
+        cluster.partition(["n1", "n2"], ["n3"])
+        await db.crdt("visits", PNCounter, node="n3").increment()
+
+        with pytest.raises(errors.ChangeRefused, match="aegis crdt export"):
+            await db.remove_node("n3", timeout=1.0)
+        with pytest.raises(errors.Unavailable, match="being removed"):
+            await db.crdt("visits", PNCounter, node="n3").increment(timeout=0.3)
+        cluster.heal()
+        await db.remove_node("n3")
+
+        assert await db.crdt("visits", PNCounter, node="n1").value() == 1
+
+
+async def until_leaving(node, why):
+    """Wait until a node knows that it is leaving, and why."""
+    async with asyncio.timeout(HUNG):
+        while why not in node.engine.departure():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_a_node_that_was_removed_while_down_takes_no_updates_and_can_be_exported(tmp_path):
+    async with aegis.LocalCluster(3, directory=tmp_path, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.put("founded", "yes", consistency="all")
+        await db.transfer_leader("n1")
+        cluster.partition(["n1", "n2"], ["n3"])
+        await db.crdt("visits", PNCounter, node="n3").increment()
+        await cluster.kill("n3")
+        await db.remove_node("n3")
+        cluster.heal()
+
+        await until_leaving(await cluster.start("n3"), "refuse")
+
+        with pytest.raises(errors.Unavailable, match="its peers refuse it"):
+            await db.crdt("visits", PNCounter, node="n3").increment(timeout=0.3)
+        await db.import_crdts(await db.export_crdts(node="n3", consistency="one"))
+        assert await db.crdt("visits", PNCounter, node="n2").value() == 1
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_a_node_knows_that_it_is_being_replaced_or_decommissioned(shards):
+    async with aegis.LocalCluster(4, shards=shards, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.crdt("visits", PNCounter, node="n3").increment()
+
+        await (db.manage(SetNodeState("n3", "leaving")) if shards else db.replace_node("n3", "n5", "n5:1", wait=False))
+
+        await until_leaving(cluster.nodes["n3"], "decommissioned" if shards else "replaced")
+        assert await db.crdt("visits", PNCounter, node="n1").value() == 1

@@ -10,7 +10,7 @@ from aegis_replication.verify.plan import Fault
 from aegis_replication.verify.run import VerifyPlan, verify
 
 
-def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_of, capfd):
+def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_of, capfd, tmp_path):
     def crdt(*words: str, code: int = endings.OK) -> str:
         ended = main(["crdt", *words, "--endpoints", cluster.endpoints, "--timeout", "60"])
         out, err = capfd.readouterr()
@@ -41,6 +41,13 @@ def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_
     assert values == ["[7]", '{"tea":4}', "true", large]
     assert len(json.loads(crdt("show", "-o", "json"))) == 5
     assert {row["value"] for row in json.loads(crdt("show", "visits", "-o", "json")) if not row["error"]} == {3}
+
+    backup = str(tmp_path / "backup")
+    assert main(["backup", backup, "--endpoints", cluster.endpoints, "--timeout", "60"]) == endings.OK
+    assert f"aegis crdt export {backup}.objects" in capfd.readouterr().err
+    for command in ("export", "import"):
+        assert json.loads(crdt(command, f"{backup}.objects", "-o", "json"))["objects"] == 5
+        crdt(command, backup, code=endings.USAGE)
 
 
 @pytest.mark.long

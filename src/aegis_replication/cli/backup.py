@@ -51,7 +51,7 @@ def backup(
 
     The leader saves a snapshot, and it is fetched at the pace of this side; the cluster goes on meanwhile. FILE appears
     when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
-    A backup holds no CRDT objects.
+    A backup holds no CRDT objects: `aegis crdt export` saves those.
 
     Parameters
     ----------
@@ -63,15 +63,15 @@ def backup(
         Seconds for all of it.
     """
 
-    async def main(shown: Progress) -> BackupHead:
+    async def main(shown: Progress) -> tuple[BackupHead, bool]:
         told = follow(shown, "backing up, bytes")
         async with target.connect() as database:
             head = await database.backup(file, overwrite=force, on_progress=told, timeout=within)
-        shown.end()
-        return head
+            shown.end()
+            return head, any(node.object_count for node in await database.status(timeout=target.timeout))
 
     with progress() as shown:
-        head = run(main(shown))
+        head, has_objects = run(main(shown))
     if format.output == "table" and head.shards:
         say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) as of one moment")
     elif format.output == "table":
@@ -79,8 +79,10 @@ def backup(
     else:
         with report(f"{file} is written"):
             print_record({"path": str(file), **msgspec.structs.asdict(head)}, format.output)
-        return
-    say("  It holds all that was acknowledged before, except CRDT objects.")
+    if has_objects:
+        say(f"aegis: the cluster's CRDT objects are not in it. Save them too: aegis crdt export {file}.objects")
+    elif format.output == "table":
+        say("  It holds all that was acknowledged before.")
 
 
 @restore_app.default

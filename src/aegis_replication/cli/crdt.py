@@ -3,21 +3,24 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from pathlib import Path
+from typing import Annotated, Any
 
 import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
+from aegis_replication.cli.new_file import new_file
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.client.client import Client
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
+from aegis_replication.objects.export import MAGIC, count_objects, decode_export
 from aegis_replication.objects.methods import CHANGES
-from aegis_replication.objects.requests import check_name
+from aegis_replication.objects.requests import Level, check_name
 
 app = App(
     name="crdt",
@@ -36,7 +39,7 @@ class Choice:
     type: str | None = None
     """The object's type, such as GCounter or LWWMap; else the type that it has."""
 
-    consistency: Literal["one", "quorum", "all"] = "one"
+    consistency: Level = "one"
     """How many nodes take part."""
 
     node: str | None = None
@@ -150,6 +153,78 @@ def show(name: str | None = None, /, *, prefix: str = "", target: Target = TARGE
         print_rows(rows, format.output, columns=("node", "type", "digest", "value") if name else ("name", "type"))
     else:
         say("there are no objects")
+
+
+@app.command(help_epilogue=examples("aegis crdt export orders.objects"))
+def export(
+    file: Path,
+    /,
+    *,
+    force: Annotated[bool, Parameter(negative=())] = False,
+    consistency: Level = "quorum",
+    node: str | None = None,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Back up all objects to FILE, as of one moment at one node. The cluster goes on meanwhile.
+
+    Parameters
+    ----------
+    force
+        Write over an existing file.
+    consistency
+        Of how many nodes the file holds all changes.
+    node
+        The name of the node to ask.
+    """
+
+    async def fetch() -> bytes:
+        async with target.connect() as db:
+            return await db.export_crdts(consistency=consistency, node=node)
+
+    with new_file(file, force=force) as sink:
+        sink.write(exported := run(fetch()))
+    _print_transfer(file, "exported", count_objects(decode_export(exported)), format)
+
+
+@app.command(name="import", help_epilogue=examples("aegis crdt import orders.objects"))
+def import_(
+    file: Path,
+    /,
+    *,
+    consistency: Level = "quorum",
+    node: str | None = None,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Merge the objects that `aegis crdt export` wrote to FILE. Nothing counts twice, and no later change is undone.
+
+    Parameters
+    ----------
+    consistency
+        How many nodes must have them before the command ends.
+    node
+        The name of the node to ask.
+    """
+    with file.open("rb") as source:
+        if source.read(len(MAGIC)) != MAGIC:
+            raise InvalidArgument(f"{file} holds no objects: name a file that `aegis crdt export` made")
+        exported = MAGIC + source.read()
+
+    async def bring() -> int:
+        async with target.connect() as db:
+            return await db.import_crdts(exported, consistency=consistency, node=node)
+
+    _print_transfer(file, "imported", run(bring()), format)
+
+
+def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
+    """Print how many objects were exported or imported."""
+    if format.output == "table":
+        say(f"aegis: {file}: {done} {count:,} object{'' if count == 1 else 's'}")
+    else:
+        with report(f"{file} is {done}"):
+            print_record({"path": str(file), "objects": count}, format.output)
 
 
 async def _list(target: Target, prefix: str) -> list[dict[str, Any]]:

@@ -103,4 +103,5 @@ def _warn(survivor: Survivor) -> None:
     say(f"aegis: {known} {survivor.last_term}.")
     say(f"  What only {lost} had after that is lost, also if it was acknowledged.")
     say("  Entries that were never acknowledged may become part of the state.")
+    say(f"  Only the CRDT objects of {survivor.node} stay: first save those of others by `aegis crdt export`.")
     say("  Never start the directories of the lost nodes again: move them away.")

@@ -14,6 +14,7 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli.loops import run
+from aegis_replication.cli.new_file import new_file
 from aegis_replication.cli.options import examples
 from aegis_replication.cli.output import say, text_or_base64
 from aegis_replication.cli.progress import progress
@@ -197,22 +198,13 @@ def export_file(
     """
     if file is not None and file.suffix.lower() == ".csv":
         raise InvalidArgument(f"{file}: JSON lines are written, not CSV: name it .jsonl")
-    if file is not None and file.exists() and not force:
-        raise InvalidArgument(f"{file} exists: give another name, or --force")
     with progress() as shown:
         if file is None:
             count = run(_export(sys.stdout.buffer, prefix, target, shown), "auto")
             sys.stdout.buffer.flush()
         else:
-            temporary = file.with_name(file.name + ".part")
-            try:
-                with temporary.open("wb") as sink:
-                    count = run(_export(sink, prefix, target, shown), "auto")
-                    sink.flush()
-                    os.fsync(sink.fileno())
-                temporary.replace(file)
-            finally:
-                temporary.unlink(missing_ok=True)
+            with new_file(file, force=force) as sink:
+                count = run(_export(sink, prefix, target, shown), "auto")
     say(f"exported {count:,} keys")
 
 

@@ -20,6 +20,7 @@ from aegis_replication.client.arguments import (
     key_range,
     page_limit,
     seconds_of,
+    seconds_until,
     value_bytes,
     whole,
 )
@@ -42,7 +43,13 @@ from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.client.users import UsersClient
 from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
-from aegis_replication.management import ManagementRequest, ShardOverview, decode_overview, encode_management
+from aegis_replication.management import (
+    ManagementRequest,
+    SetNodeState,
+    ShardOverview,
+    decode_overview,
+    encode_management,
+)
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -97,6 +104,11 @@ class NodeStatus(msgspec.Struct, frozen=True):
         """The node's role: "leader", "follower", "candidate" ...; "unreachable" when it gave no answer."""
         group: dict[str, str] = next(iter(self.report.get("groups", {}).values()), {})
         return group.get("role", "unreachable")
+
+    @property
+    def object_count(self) -> int:
+        """How many CRDT objects the node holds; 0 when it gave no answer."""
+        return int(self.report.get("objects", {}).get("count", 0))
 
 
 def connect(
@@ -588,6 +600,44 @@ class Client(UsersClient, BackupClient):
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         return await list_objects(self._object_calls, prefix, limit, node, seconds)
 
+    async def export_crdts(
+        self, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+    ) -> bytes:
+        """Return all objects as of one moment at one node, for `import_crdts`. `timeout` is for each step.
+
+        The node first fetches the changes of as many members as `consistency` says. Raises NotEverywhere if it can't.
+        """
+        from aegis_replication.client.object_transfers import export_objects
+
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return await export_objects(self._object_calls, consistency, node, seconds)
+
+    async def import_crdts(
+        self, export: bytes, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+    ) -> int:
+        """Merge an export of any cluster into this one, and return how many objects it holds. Safe to repeat.
+
+        Nothing counts twice, and no later change is undone. Returns when as many members as `consistency` says have
+        all of it. `timeout` is for each step. Raises UndecodableBytes, with nothing changed, for a damaged export.
+        """
+        from aegis_replication.client.object_transfers import import_objects
+
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return await import_objects(self._object_calls, export, consistency, node, seconds)
+
+    async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
+        """If `node` is a member that answers and has objects, wait until another one has all its changes."""
+        nodes = await self.status(timeout=min(ASK_SECONDS, seconds_until(deadline) / 4))
+        leaving = next((each for each in nodes if each.node == node and each.object_count), None)
+        if leaving is None:
+            return
+        members = await self.members(timeout=seconds_until(deadline))
+        if members.find(node) and len(members.members) > 1:
+            from aegis_replication.client.object_transfers import hand_over_objects
+
+            others = [each.address for each in nodes if each.node != node and members.find(each.node or "")]
+            await hand_over_objects(self._object_calls, node, leaving.address, others, deadline)
+
     @cached_property
     def _object_calls(self) -> "ObjectCalls":
         """The calls of this client about objects."""
@@ -624,7 +674,10 @@ class Client(UsersClient, BackupClient):
             body = encode_management(request)
         except (TypeError, OverflowError) as error:
             raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
-        return decode_overview(await self._request(wire.MANAGE, request, body, self._deadline(timeout)))
+        deadline = self._deadline(timeout)
+        if isinstance(request, SetNodeState) and request.state == "leaving" and not request.is_dry_run:
+            await self._hand_over_objects(request.node, deadline)
+        return decode_overview(await self._request(wire.MANAGE, request, body, deadline))
 
     async def unsettled_transactions(
         self, only: str | None = None, *, timeout: float | None = None

@@ -122,9 +122,12 @@ class MembersClient:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
         A leader may remove itself: it hands its leadership over first. Raises WouldLoseQuorum if the voters that are
-        left could not elect a leader. `joint`: see `promote`.
+        left could not elect a leader. `joint`: see `promote`. Raises ChangeRefused if the node runs, and can't pass on
+        changes of objects that only it has.
         """
-        return await self._change(Remove(node), joint, timeout)
+        deadline = self._deadline(timeout)
+        await self._hand_over_objects(node, deadline)
+        return decode_members(await self._administer(Jointly(Remove(node)) if joint else Remove(node), deadline))
 
     async def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
         """Tell the members at which "host:port" the other nodes reach `node` from now on; return the members.
@@ -153,6 +156,7 @@ class MembersClient:
         """
         deadline = self._deadline(timeout)
         _check_address(address, new)
+        await self._hand_over_objects(old, deadline)
         members = decode_members(await self._administer(Replace(old, node_id(new), address), deadline))
         if not wait:
             return members
@@ -184,6 +188,9 @@ class MembersClient:
         """Return when a call ends that begins now, by the event loop's clock."""
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         return asyncio.get_running_loop().time() + seconds
+
+    async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
+        """Keep the objects of a node that is to go. Only `Client` knows objects."""
 
     async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
         """Have the leader make a change of members, and return the members afterwards."""

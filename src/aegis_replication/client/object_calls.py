@@ -22,6 +22,7 @@ from aegis_replication.errors import (
     InvalidArgument,
     NodeBehind,
     NodeFailed,
+    NotEnoughNodes,
     OutcomeUnknown,
     Overloaded,
     ProtocolError,
@@ -34,6 +35,7 @@ from aegis_replication.objects.requests import WINDOW, Answer, Changing, Open, R
 
 ANSWER_SECONDS: Final = 3.0  # within which a node has to answer before other calls go elsewhere
 RECONNECT_TRIES: Final = 8  # to reach the node again that owes the answer to an update
+_REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
 _PAUSE_SECONDS: Final = 0.02  # after the first failure; so much longer after each, up to 8 times as long
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
@@ -63,6 +65,11 @@ class ObjectCalls:
         self._count = 0  # of calls that haven't ended
         self._known: dict[tuple[str, str], Marks] = {}  # by name and type: the changes that were seen or made
 
+    @property
+    def address(self) -> str:
+        """The address of the node that serves the calls which name none."""
+        return self._address or self._exchange.endpoints[0]
+
     def known(self, name: str, kind: str) -> Marks:
         """Return the changes of an object that this client has seen or made."""
         return dict(self._known.get((name, kind), ()))
@@ -72,13 +79,31 @@ class ObjectCalls:
         if answer.marks:
             advance(self._known.setdefault((name, kind), {}), answer.marks)
 
-    async def read(self, what: str, request: Reading, node: str | None, deadline: float) -> Answer:
+    async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
         """Return the answer to a request that may be repeated anywhere."""
         return await self._at_some_node(what, node, deadline, partial(self._ask, what, request, deadline))
 
     async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
         """Have the update `make(session, sequence, floor)` carried out once. Raises OutcomeUnknown if its node dies."""
         return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
+
+    async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
+        """Repeat `wait` until its level is reached. Raises NotEverywhere."""
+        now, why, is_read = asyncio.get_running_loop().time, "timed out", wait.goal == "gathered"
+        missing: tuple[str, ...] = ()
+        while deadline - now() > (_REPLY_SECONDS if missing else 0.0):
+            try:
+                answer = await self.read(what, wait, node, deadline)
+            except AegisError as error:
+                if is_read and not missing:
+                    raise
+                why = str(error).removeprefix(f"{what}: ")
+                break
+            if answer.result is None:
+                self.note(wait.name, wait.kind, answer)
+                return
+            missing = tuple(answer.result)
+        raise NotEnoughNodes(what, wait.level, missing, why, is_read=is_read)
 
     # --- choosing a node ---
 
@@ -97,7 +122,7 @@ class ObjectCalls:
         try:
             while True:
                 exchange.check_usable()
-                address = self._address or exchange.endpoints[0]
+                address = self.address
                 try:
                     if node is not None:
                         address = await self._address_of(node, deadline)
@@ -124,7 +149,7 @@ class ObjectCalls:
     def _leave(self, address: str) -> None:
         """Use the next node from now on, if the one at `address` is in use."""
         known = self._exchange.endpoints
-        if address == (self._address or known[0]):
+        if address == self.address:
             self._address = known[(known.index(address) + 1) % len(known) if address in known else 0]
 
     async def _address_of(self, node: str, deadline: float) -> str:

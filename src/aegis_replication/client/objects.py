@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
 from copy import copy
 from functools import partial
-from typing import Any, Final, Literal, Self, cast
+from typing import Any, Literal, Self, cast
 
 from aegis_replication.client.arguments import seconds_of
 from aegis_replication.client.object_calls import ObjectCalls
 from aegis_replication.crdt import ORMap
-from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand, LevelNotSupported, NotEnoughNodes
+from aegis_replication.errors import InvalidArgument, InvalidCommand, LevelNotSupported
 from aegis_replication.objects import methods
 from aegis_replication.objects.marks import Marks
 from aegis_replication.objects.requests import (
@@ -24,8 +24,6 @@ from aegis_replication.objects.requests import (
     check_name,
 )
 from aegis_replication.objects.values import unpack
-
-_REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
 
 
 class ObjectHandle:
@@ -43,7 +41,7 @@ class ObjectHandle:
     ) -> None:
         check_name(name)
         self.name = name
-        self._calls, self._node, self._level, self._timeout = calls, _node_of(node), _level_of(consistency), timeout
+        self._calls, self._node, self._level, self._timeout = calls, node_of(node), level_of(consistency), timeout
         self._root = self._kind = methods.type_of(kind).NAME  # they differ for an object inside of a map
         self._path: methods.Path = ()
 
@@ -123,7 +121,7 @@ class ObjectHandle:
 
     def _begin(self, method: str, consistency: str | None, timeout: float | None) -> tuple[Level, float, str]:
         """Return the level of a call, its deadline, and what errors call it."""
-        level = self._level if consistency is None else _level_of(consistency)
+        level = self._level if consistency is None else level_of(consistency)
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         return level, asyncio.get_running_loop().time() + seconds, f"{method} of object {self.name[:60]!r}"
 
@@ -150,22 +148,9 @@ class ObjectHandle:
         self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Marks, deadline: float
     ) -> None:
         """Wait until a node has reached `goal` with as many members as `level` says. Raises NotEverywhere."""
-        now, why = asyncio.get_running_loop().time, "timed out"
-        missing: tuple[str, ...] = ()
-        wait = Wait(self.name, self._root, goal, level, marks, WAIT_MS_MAX)
-        while deadline - now() > (_REPLY_SECONDS if missing else 0.0):
-            try:
-                answer = await self._calls.read(what, wait, self._node, deadline)
-            except AegisError as error:
-                if goal == "gathered" and not missing:
-                    raise
-                why = str(error).removeprefix(f"{what}: ")
-                break
-            if answer.result is None:
-                self._calls.note(self.name, self._root, answer)
-                return
-            missing = tuple(answer.result)
-        raise NotEnoughNodes(what, level, missing, why, is_read=goal == "gathered")
+        await self._calls.reach(
+            what, Wait(self.name, self._root, goal, level, marks, WAIT_MS_MAX), self._node, deadline
+        )
 
 
 async def list_objects(
@@ -179,20 +164,20 @@ async def list_objects(
     found: list[tuple[str, str]] = []
     while True:
         request = Listing(prefix, found[-1]) if found else Listing(prefix)
-        page = await calls.read("list objects", request, _node_of(node), asyncio.get_running_loop().time() + seconds)
+        page = await calls.read("list objects", request, node_of(node), asyncio.get_running_loop().time() + seconds)
         found += [(name, kind) for name, kind in page.result]
         if len(page.result) < ROWS_PER_PAGE or (limit is not None and len(found) >= limit):
             return found[:limit]
 
 
-def _node_of(node: object) -> str | None:
+def node_of(node: object) -> str | None:
     """Return `node`. Raises InvalidArgument unless it is None or may name a node."""
     if node is None or (isinstance(node, str) and node):
         return node
     raise InvalidArgument(f"node = {node!r}: give a node's name, such as 'n1'")
 
 
-def _level_of(consistency: str) -> Level:
+def level_of(consistency: str) -> Level:
     """Return `consistency` as a level. Raises LevelNotSupported if objects don't have it."""
     if consistency not in ("one", "quorum", "all"):
         raise LevelNotSupported(f"consistency = {consistency!r}: objects have the levels 'one', 'quorum' and 'all'")

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final
 
 from aegis_replication.arguments import whole_number
 from aegis_replication.crdt.delta import Delta
@@ -31,7 +31,7 @@ class Sequence(Replica):
         self._dots: list[Dot] = []
         self._content: list[Any] = []
         # The read context that `prepare` was given, and what it shows; until the next change uses it.
-        self._prepared: tuple[CausalContext, Self] | None = None
+        self._prepared: tuple[CausalContext, Sequence] | None = None
 
     def __len__(self) -> int:
         return len(self._visible())
@@ -160,7 +160,7 @@ class Sequence(Replica):
             self._forget_caches()
         return self._emit({first: run})
 
-    def _as_read(self, context: CausalContext) -> Self:
+    def _as_read(self, context: CausalContext) -> "Sequence":
         """What a client with this read context was shown."""
         while self._prepared is None or self._prepared[0] is not context:
             deque(self.prepare(context), maxlen=0)

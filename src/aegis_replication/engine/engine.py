@@ -58,6 +58,7 @@ class ReplicationEngine:
         "_own_introduction",
         "_pace",
         "_random",
+        "_refusers",
         "_told",
         "_wall_clock",
         "addresses",
@@ -100,6 +101,8 @@ class ReplicationEngine:
         # Made when the node first meets an object, from a seed that the host draws anew for each process.
         self.objects: ObjectService | None = None
         self.objects_seed = 0
+        # The peers that know a later configuration and refuse this node.
+        self._refusers: set[NodeId] = set()
         self.recorder = Recorder(remember)
         # How many events came for groups that this node doesn't have.
         self.strays = 0
@@ -152,8 +155,21 @@ class ReplicationEngine:
         if self.objects is None:
             from aegis_replication.engine.objects.service import ObjectService
 
-            self.objects = ObjectService(self.home, Random(self.objects_seed or self._random.getrandbits(128)))
+            random = Random(self.objects_seed or self._random.getrandbits(128))
+            self.objects = ObjectService(self.home, random, self.departure)
         return self.objects
+
+    def departure(self) -> str:
+        """Return why this node is leaving the cluster, although it still counts itself a member; "" if it stays."""
+        raft = self.home.raft
+        known = raft.configuration
+        if self.node in known.promotions.values():
+            return "it is being replaced"
+        if self.node not in known.voters and self.node not in known.learners:
+            return "it is being removed"
+        if raft.leader is None and not self._refusers.isdisjoint(known.members):
+            return "its peers refuse it, as if it was removed; `aegis crdt export --consistency one` saves its objects"
+        return ""
 
     def handle(self, event: Event) -> None:
         """Take one event. `take_effects` returns what follows from it."""
@@ -352,6 +368,8 @@ class ReplicationEngine:
             self.founding.note_log(event.peer, event.introduction.has_log)
             # Other settings say nothing about this node's directory.
             self.founding.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
+        if event.introduction.configuration > self.home.raft.configurations.newest:
+            self._refusers.add(event.peer)
         # Where the two refuse each other, operators see this node's reason.
         self.note_refusal(event.peer, refusal)
         for replica in self.replicas.values():
@@ -359,6 +377,7 @@ class ReplicationEngine:
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Tell all replicas what a connected peer says of itself."""
+        self._refusers.discard(event.peer)
         if self.founding is not None:
             self.founding.note_log(event.peer, event.introduction.has_log)
         if event.introduction.client_address:

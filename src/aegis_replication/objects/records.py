@@ -142,6 +142,8 @@ def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied
         seen = piece.seen or seen
         for name, encoded, marks in piece.slices:
             part = Delta.from_bytes(encoded)
+            if part.stable:
+                raise UndecodableBytes(f"garbage was collected in object {name!r}, which this program never does")
             if state is None:
                 type_of(part.kind)
                 state, size_bytes = part, 0

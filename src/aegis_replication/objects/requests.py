@@ -6,11 +6,13 @@ import msgspec
 
 from aegis_replication.errors import InvalidArgument, LimitExceeded
 from aegis_replication.objects.marks import Marks, Number
+from aegis_replication.objects.records import Piece
 from aegis_replication.vector_clock.codec import is_unicode
 
 NAME_BYTES_MAX: Final = 1024
 WINDOW: Final = 1024  # so many updates of one session may be without an answer
 WAIT_MS_MAX: Final = 5000  # for which a node keeps a Wait
+LEAVE_MS: Final = 10_000  # for which a node refuses updates after a Leave
 ROWS_PER_PAGE: Final = 500
 
 Level: TypeAlias = Literal["one", "quorum", "all"]
@@ -51,6 +53,8 @@ class Wait(_Request, frozen=True, tag="wait"):
     * "spread": as many members as `level` says have the changes `marks`.
     * "gathered": this node has all that as many members had when the request came.
     * "changed": the object has a change beyond `marks`.
+
+    The level "one" is about the asked node. Without name and type, a wait is about no object in particular.
     """
 
     kind: str
@@ -66,8 +70,26 @@ class Listing(_Request, frozen=True, tag="list"):
     after: tuple[str, str] = ("", "")
 
 
-Changing: TypeAlias = Open | Update
-Reading: TypeAlias = Query | Wait | Listing
+class Export(_Request, frozen=True, tag="export"):
+    """Ask for a piece of a copy of all objects, which is made when the first piece is asked for. The name is empty."""
+
+    transfer: Number  # drawn by the client
+    position: Number
+
+
+class Import(_Request, frozen=True, tag="import"):
+    """Bring a piece of an exported copy. With the last one the copy is merged. The name is empty."""
+
+    transfer: Number
+    piece: Piece
+
+
+class Leave(_Request, frozen=True, tag="leave"):
+    """Refuse updates for LEAVE_MS. The answer's marks are all changes of the node. The name is empty."""
+
+
+Changing: TypeAlias = Open | Update | Import | Leave
+Reading: TypeAlias = Query | Wait | Listing | Export
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):

@@ -43,6 +43,7 @@ class ObjectLimits(msgspec.Struct, frozen=True):
     snapshot_log_bytes: int = 2 * _MEBIBYTE  # logged between two snapshots at least
     unflushed_bytes: int = 4 * _MEBIBYTE  # of entries, and of replies that wait for them
     queued_bytes: int = 32 * _MEBIBYTE  # of requests and messages
+    import_bytes: int = 1024 * _MEBIBYTE
     sessions: int = 10_000
     waits: int = 10_000
     step_cost: int = 128  # of the work between two writes to the log

@@ -85,7 +85,10 @@ class Permissions:
                     return _lacking_for_keys(rights, asked)
             return "" if rights.read.has(b"") else "read without a prefix"
         if kind in wire.OBJECT_KINDS:
-            name = _OBJECT_REQUEST.decode(body).name.encode()
+            request = _OBJECT_REQUEST.decode(body)
+            if request.tag not in ("open", "update", "query", "wait", "list"):
+                return _ADMIN
+            name = request.name.encode()
             level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
             return "" if allowed.has(name) else f"{level} on {_shown(name)}"
         if kind == wire.ACCESS:

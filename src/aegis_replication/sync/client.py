@@ -584,6 +584,25 @@ class Client(UsersClient, BackupClient):
         """
         return self._thread.call(self._inner.crdts(prefix, limit=limit, node=node, timeout=timeout))
 
+    def export_crdts(
+        self, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+    ) -> bytes:
+        """Return all objects as of one moment at one node, for `import_crdts`. `timeout` is for each step.
+
+        The node first fetches the changes of as many members as `consistency` says. Raises NotEverywhere if it can't.
+        """
+        return self._thread.call(self._inner.export_crdts(consistency=consistency, node=node, timeout=timeout))
+
+    def import_crdts(
+        self, export: bytes, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+    ) -> int:
+        """Merge an export of any cluster into this one, and return how many objects it holds. Safe to repeat.
+
+        Nothing counts twice, and no later change is undone. Returns when as many members as `consistency` says have
+        all of it. `timeout` is for each step. Raises UndecodableBytes, with nothing changed, for a damaged export.
+        """
+        return self._thread.call(self._inner.import_crdts(export, consistency=consistency, node=node, timeout=timeout))
+
     def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 

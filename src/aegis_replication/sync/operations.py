@@ -98,7 +98,8 @@ class MembersClient:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
         A leader may remove itself: it hands its leadership over first. Raises WouldLoseQuorum if the voters that are
-        left could not elect a leader. `joint`: see `promote`.
+        left could not elect a leader. `joint`: see `promote`. Raises ChangeRefused if the node runs, and can't pass on
+        changes of objects that only it has.
         """
         return self._thread.call(self._inner.remove_node(node, joint=joint, timeout=timeout))
 

@@ -1,8 +1,9 @@
 """Answers the requests of clients about objects, and recognises updates that come again."""
 
 from collections import OrderedDict
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from hashlib import blake2b
+from math import inf
 from random import Random
 from typing import Any, Final, TypeAlias
 
@@ -12,6 +13,7 @@ from aegis_replication import wire
 from aegis_replication.engine.events import Requested
 from aegis_replication.engine.objects.gossip import Gossip
 from aegis_replication.engine.objects.own_log import OwnLog
+from aegis_replication.engine.objects.transfers import Transfers
 from aegis_replication.engine.objects.waits import Waits
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.replies import reply_with
@@ -31,10 +33,14 @@ from aegis_replication.objects import methods
 from aegis_replication.objects.marks import covers
 from aegis_replication.objects.records import BYTES_PER_COST, Work, digest_of
 from aegis_replication.objects.requests import (
+    LEAVE_MS,
     ROWS_PER_PAGE,
     WINDOW,
     Answer,
     Changing,
+    Export,
+    Import,
+    Leave,
     Open,
     Query,
     Reading,
@@ -77,13 +83,33 @@ class Clients:
     an older copy, while the peers have the change.
     """
 
-    __slots__ = ("_gossip", "_home", "_log", "_random", "_sessions", "_store", "_waits")
+    __slots__ = (
+        "_gossip",
+        "_home",
+        "_log",
+        "_random",
+        "_sessions",
+        "_store",
+        "_waits",
+        "_departure",
+        "_leaving_until_ms",
+        "transfers",
+    )
 
     def __init__(
-        self, home: Replica, store: ObjectStore, log: OwnLog, gossip: Gossip, waits: Waits, random: Random
+        self,
+        home: Replica,
+        store: ObjectStore,
+        log: OwnLog,
+        gossip: Gossip,
+        waits: Waits,
+        random: Random,
+        departure: Callable[[], str],
     ) -> None:
         self._home, self._store, self._log, self._gossip, self._waits = home, store, log, gossip, waits
-        self._random = random
+        self._random, self._departure = random, departure
+        self._leaving_until_ms = -inf
+        self.transfers = Transfers(store, log)
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()  # the least recently used comes first
 
     def on_request(self, event: Requested) -> Work:
@@ -102,6 +128,8 @@ class Clients:
                     return
                 case Open():
                     outcome = wire.OK, Answer(self._open())
+                case Export() | Import() | Leave():
+                    outcome = wire.OK, (yield from self._operate(request))
                 case _:
                     self._check_member()
                     outcome = wire.OK, Answer(self._store.page(request.name, request.after, ROWS_PER_PAGE))
@@ -111,6 +139,21 @@ class Clients:
         reply = reply_with(caller, *outcome)
         self._log.reply(reply)
         yield cost + len(reply[1]) // (16 * BYTES_PER_COST)
+
+    def _operate(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
+        """Carry out an operator's request about all objects, and return its answer."""
+        self._check_member()
+        now_ms = self._home.now_ms
+        if isinstance(request, Export):
+            piece = self.transfers.give(request, now_ms)
+            yield piece.size_bytes // BYTES_PER_COST
+            return Answer(piece)
+        if isinstance(request, Import):
+            self._check_writable()
+            yield from self.transfers.take(request, now_ms)
+            return Answer()
+        self._leaving_until_ms = now_ms + LEAVE_MS
+        return Answer(None, self._store.seen)
 
     def _open(self) -> bytes:
         """Open a session, and return its id."""
@@ -147,8 +190,7 @@ class Clients:
         try:
             check_name(update.name)
             self._check_current(update)
-            if home.full:
-                raise DiskFull(f"node {home.node} takes no updates: {home.full}")
+            self._check_writable()
             change = yield from store.update(update.name, update.kind, call, home.wall_ms)
         except AegisError as error:
             return _refusal(error)
@@ -176,6 +218,14 @@ class Clients:
         if self._home.node not in self._home.raft.configuration.members:
             raise Unavailable(f"node {self._home.node} is no member of the cluster: ask another node")
 
+    def _check_writable(self) -> None:
+        """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
+        home = self._home
+        if home.full:
+            raise DiskFull(f"node {home.node} takes no updates: {home.full}")
+        if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self._departure():
+            raise Unavailable(f"node {home.node} takes no updates: {why}. Ask another node")
+
     def _check_current(self, request: Update | Query) -> None:
         """Raise NodeBehind if the client has seen or made changes of the object that this node lacks."""
         self._check_member()
@@ -188,8 +238,9 @@ class Clients:
     def _check_wait(self, request: Wait) -> None:
         """Raise an AegisError unless a request may wait here."""
         self._check_member()
-        check_name(request.name)
-        methods.type_of(request.kind)
+        if request.name or request.kind:
+            check_name(request.name)
+            methods.type_of(request.kind)
         if not self._waits.has_room_for(request):
             raise Overloaded(f"too many requests wait for objects at node {self._home.node}: send fewer at a time")
 

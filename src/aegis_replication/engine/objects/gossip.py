@@ -12,10 +12,10 @@ from typing import Final
 import msgspec
 
 from aegis_replication.engine.objects.own_log import OwnLog
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument
+from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
 from aegis_replication.ids import NodeId
 from aegis_replication.objects.marks import Marks, Number, advance, covers
-from aegis_replication.objects.records import BYTES_PER_COST, Piece, Run, Work, read_copy
+from aegis_replication.objects.records import BYTES_PER_COST, Piece, Run, Work
 from aegis_replication.objects.store import ObjectStore
 
 ROUND_MS: Final = 1000.0
@@ -283,17 +283,11 @@ class Gossip:
     def _take_copy(self, source: NodeId, peer: Peer, pieces: list[Piece]) -> Work:
         """Merge and log a whole copy, unless a part of it is unreadable."""
         try:
-            objects, seen = yield from read_copy(pieces)
-        except (InvalidArgument, IncompatibleVersion) as error:
+            yield from self._log.take_copy(pieces)
+        except (InvalidArgument, IncompatibleVersion, ActorReused) as error:
             self._refuse(source, peer, error)
-            return
-        for piece in pieces[:-1]:
-            self._log.add_piece(piece)
-            yield piece.size_bytes // BYTES_PER_COST
-        if clash := (yield from self._store.merge_copy(objects, seen)):
-            self._refuse(source, peer, clash)
-        self._log.add_piece(pieces[-1])
-        self.copies += 1
+        else:
+            self.copies += 1
 
     def _refuse(self, source: NodeId, peer: Peer, error: Exception) -> None:
         """Leave out what a peer has sent, and fetch nothing from it for a while."""

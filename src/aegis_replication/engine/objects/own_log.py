@@ -17,7 +17,7 @@ from aegis_replication.engine.replies import Reply
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument
 from aegis_replication.ids import OWN_GROUP, LogIndex, NodeId
 from aegis_replication.log import Entry, EntryId, HardState, Kind, LogWrite, RecoveredGroup, SnapshotMeta, make_entry
-from aegis_replication.objects.records import Piece, Run, Work, decode_records, read_copy
+from aegis_replication.objects.records import BYTES_PER_COST, Piece, Run, Work, decode_records, read_copy
 from aegis_replication.objects.store import ObjectStore
 
 ReadPieces: TypeAlias = Callable[[EntryId], Iterable[bytes]]
@@ -81,9 +81,20 @@ class OwnLog:
         else:
             self._records.append(Run(actor, number, [change]))
 
-    def add_piece(self, piece: Piece) -> None:
-        """Put a piece of a peer's copy into the next entry."""
-        self._records.append(piece)
+    def take_copy(self, pieces: list[Piece]) -> Work:
+        """Merge and log a whole copy.
+
+        Raises InvalidArgument or IncompatibleVersion, with nothing merged, if a part is unreadable; ActorReused if an
+        object had to be left out.
+        """
+        objects, seen = yield from read_copy(pieces)
+        for piece in pieces[:-1]:
+            self._records.append(piece)
+            yield 1 + piece.size_bytes // BYTES_PER_COST
+        clash = yield from self._store.merge_copy(objects, seen)
+        self._records.append(pieces[-1])
+        if clash:
+            raise clash
 
     def reply(self, reply: Reply) -> None:
         """Answer a client as soon as all that the store holds now is durable."""

@@ -2,6 +2,7 @@
 
 from base64 import urlsafe_b64encode
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from random import Random
 from typing import Any, Final
@@ -32,7 +33,8 @@ def new_actor(random: Random) -> str:
 class ObjectService:
     """Does one job after another, a bounded amount at a time. `home` tells the time, the members and who is connected.
 
-    `random` must differ for each process, also for one that starts on a copy of a directory.
+    `random` must differ for each process, also for one that starts on a copy of a directory. `departure` returns why
+    the node is leaving the cluster, or "".
     """
 
     __slots__ = (
@@ -51,13 +53,15 @@ class ObjectService:
         "warning",
     )
 
-    def __init__(self, home: Replica, random: Random, limits: ObjectLimits | None = None) -> None:
+    def __init__(
+        self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
+    ) -> None:
         self._home = home
         self.store = ObjectStore(new_actor(random), limits or ObjectLimits())
         self.log = OwnLog(home.node, self.store)
         self.gossip = Gossip(self.store, self.log, random, self._warn)
         self._waits = Waits(home.node, self.store, self.log, self.gossip)
-        self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random)
+        self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random, departure)
         self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
         self._queued_bytes = 0
         self._is_stirred = False  # whether an event has come since the last `collect`
@@ -127,6 +131,7 @@ class ObjectService:
             return
         self._is_stirred = False
         connected = self._connected()
+        self._clients.transfers.forget_idle(home.now_ms)
         if self.log.has_room:
             self._work()
         if self._may_speak:

@@ -89,6 +89,8 @@ class Waits:
     def _end_if_reached(self, waiter: _Waiter, members: Collection[NodeId], now_ms: float) -> bool:
         """Answer a waiter if enough members count for it or its time is over; return whether it was answered."""
         request = waiter.request
+        if request.level == "one":
+            members = (self._node,)
         missing = [node for node in members if not self._counts(waiter, node)]
         if not missing or (request.level != "all" and 2 * len(missing) < len(members)):
             marks = self._store.marks_of((request.name, request.kind)) if request.goal == "gathered" else {}

@@ -117,6 +117,11 @@ class ShardedEngine(ReplicationEngine):
         """The catalog that this node acts on. Its revision only rises, also over restarts."""
         return self._saved.catalog
 
+    def departure(self) -> str:
+        """Return why this node is leaving the cluster, by the catalog or its members; "" if it stays."""
+        row = self.catalog.nodes.get(self.node)
+        return "it is being decommissioned" if row is not None and row.wanted == "leaving" else super().departure()
+
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""

@@ -16,9 +16,9 @@ from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, i
 from aegis_replication.storage.directory import DirectoryStorage
 
 
-def _named_as_node(init: Any, objects: ObjectService, home: Any, random: Any, limits: Any = None) -> None:
+def _named_as_node(init: Any, objects: ObjectService, home: Any, *rest: Any) -> None:
     """Write under the node's name in every process."""
-    init(objects, home, random, limits)
+    init(objects, home, *rest)
     objects.store.actor = home.node
 
 

@@ -50,7 +50,7 @@ class ObjectHost(Host):
         """Return the engine of a process, which begins to load its objects."""
         engine = super()._make_engine(recovered)
         objects = engine.objects = _WatchedService(
-            engine.home, Random(self._random.getrandbits(128)), self.object_limits
+            engine.home, Random(self._random.getrandbits(128)), engine.departure, self.object_limits
         )
         objects.on_loaded = partial(self.watcher.on_loaded, self)
         if OWN_GROUP in recovered:
