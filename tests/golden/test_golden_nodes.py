@@ -1,10 +1,12 @@
 """Nodes start from the directories of an earlier program, with their snapshots and the commands behind them."""
 
+import shutil
 import tarfile
 from pathlib import Path
 
 import pytest
 from make_nodes import WRITES, Seats
+from make_users import ROOT, SHOP
 
 import aegis_replication as aegis
 
@@ -41,3 +43,21 @@ async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str,
     assert found == [(b"key/%02d" % number, b"value %d" % number, number + 1) for number in range(WRITES)]
     assert version == WRITES + 1
     assert counts == [WRITES, WRITES + 2]
+
+
+@pytest.mark.usefixtures("small_segments")
+async def test_a_node_goes_on_with_its_users_their_tokens_and_their_roles(tmp_path: Path) -> None:
+    directory = shutil.copytree(Path(__file__).with_name("users-1"), tmp_path / "users")
+
+    async with aegis.open(directory, token=ROOT) as db:
+        roles = {user.name: [*map(str, user.roles)] for user in await db.users()}
+    async with aegis.open(directory, token=SHOP) as db:
+        assert (await db.get("prices/tea")).value == b"3"
+        with pytest.raises(aegis.PermissionDenied):
+            await db.put("prices/tea", "0")
+
+    assert roles == {
+        "alice": [r"admin on '\xff'"],
+        "root": ["admin"],
+        "shop": ["write on 'orders/'", "read on 'prices/'"],
+    }
