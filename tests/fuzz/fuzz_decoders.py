@@ -43,6 +43,8 @@ from aegis_replication.state_machine.splitting import Split
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
+from aegis_replication.storage.directory import read_identity
+from aegis_replication.storage.segments import read_segment_header
 from aegis_replication.storage.snapshot_arrival import Arrival
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.transport.grpc.messages import decode_field, encode_field
@@ -158,6 +160,22 @@ def _record(data: bytes) -> None:
         records.body_fault(header, data)
 
 
+def _identity(data: bytes) -> None:
+    read_identity(OneFile(data), "directory")
+
+
+def _sealed_identity(line: bytes) -> None:
+    _identity(b"%b\ncrc32 %08x\n" % (line, crc32(line)))
+
+
+def _segment_header(data: bytes) -> None:
+    read_segment_header("file", data.ljust(512, b"\0"))
+
+
+def _header_with(name: bytes) -> bytes:
+    return snapshots.seal(struct.pack("<8sHHIIQ", b"AEGISWAL", 1, len(name) % 2**16, 1, 65536, 1) + name)
+
+
 def _snapshot_with(meta: bytes) -> bytes:
     head = snapshots.seal(snapshots.HEAD.pack(snapshots.MAGIC, 1, 0, 1, len(meta)) + meta)
     piece = snapshots.PIECE.pack(5, crc32(b"piece"))
@@ -204,6 +222,8 @@ DESCRIPTION = msgspec.json.encode(BackupHead("c", "n1", 1, META.term, META.index
 RECORD = records.join_record(records.pack_header(0, 0, 2, 0, 0, 0, bytes(70), crc32(bytes(70)))[0], bytes(70))
 GOLDEN = Path(__file__).parents[1] / "golden"
 VALUES = json.loads((GOLDEN / "values-1.json").read_text())
+IDENTITIES = [(GOLDEN / name / "identity").read_bytes() for name in ("directory-1", "directory-2", "directory-4")]
+OWNERS = samples_of(tuple[str, str])
 
 # --- settings ---
 
@@ -258,6 +278,16 @@ DECODERS = {
         VERSIONED,
         (_record, [RECORD]),
         *((partial(records.decode_body, kind), samples_of(each.type)) for kind, each in records._DECODERS.items()),
+    ),
+    "identity-file": one_of(
+        ON_DISK,
+        (_identity, IDENTITIES),
+        (_sealed_identity, [*(each.splitlines()[0] for each in IDENTITIES), b'{"node":' + b"[" * 3000]),
+    ),
+    "segment-header": one_of(
+        ON_DISK,
+        (_segment_header, [*map(_header_with, OWNERS)]),
+        (lambda name: _segment_header(_header_with(name)), OWNERS),
     ),
     "snapshot-file": one_of(
         ON_DISK, (_snapshot, [SNAPSHOT]), (lambda data: _snapshot(_snapshot_with(data)), [encode(META)])

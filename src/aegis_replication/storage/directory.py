@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from aegis_replication.errors import (
+    UNDECODABLE,
     AegisError,
     CorruptRecord,
     DirectoryInUse,
@@ -412,7 +413,7 @@ def read_identity(files: Files, root: str) -> Identity | None:
         return Identity(str(fields["cluster"]), str(fields["node"]), incarnation, version, joins, first, sharded)
     except AegisError:
         raise
-    except (msgspec.MsgspecError, KeyError, TypeError, ValueError) as error:
+    except (*UNDECODABLE, KeyError, ValueError) as error:
         raise CorruptRecord(path, 0, "one line of JSON and its checksum", str(error)) from None
 
 

@@ -18,7 +18,7 @@ from zlib import crc32
 
 import msgspec
 
-from aegis_replication.errors import CorruptRecord, IncompatibleVersion, InvalidArgument, WrongIdentity
+from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument, WrongIdentity
 from aegis_replication.storage.base import FORMAT_VERSION, Identity
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.mending import Damage
@@ -85,7 +85,10 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
         raise IncompatibleVersion(
             f"{path} has format {version}, this program knows 1 to {FORMAT_VERSION}: start a later program on it"
         )
-    cluster, node = msgspec.msgpack.decode(data[_FIELDS.size : after], type=tuple[str, str])
+    try:
+        cluster, node = msgspec.msgpack.decode(data[_FIELDS.size : after], type=tuple[str, str])
+    except UNDECODABLE as error:
+        raise CorruptRecord(path, _FIELDS.size, "the names of cluster and node", str(error)) from None
     return Identity(cluster, node, incarnation, version), segment, size
 
 
