@@ -362,6 +362,23 @@ async def test_required_tls_refuses_strangers_and_answers_probes(
     assert port.statistics().accepted == 0
 
 
+@pytest.mark.parametrize("door", ["clients", "peers"])
+async def test_a_stranger_cannot_fill_grpc_with_unfinished_messages(
+    sandbox: Any, authority: Authority, door: str
+) -> None:
+    own = credentials(authority, "node", "n1")
+    port = await (sandbox.peers_port({}, credentials=own) if door == "peers" else sandbox.clients_port(credentials=own))
+    fields = {":method": "POST", ":scheme": "http", ":path": EXCHANGE, ":authority": "n1", "te": "trailers"}
+    head = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in fields.items()).encode()
+    frames = [(b"\1\4", head), (b"\0\0", CHUNK_BYTES.to_bytes(5)), *[(b"\0\0", bytes(16_000))] * 2]
+    sent = b"".join(len(body).to_bytes(3) + kind + b"\0\0\0\1" + body for kind, body in frames)
+
+    sandbox.kind = "tcp"
+    await (await sandbox.stranger(port.address, PREFACE + sent)).read_to_end()
+
+    assert port.counts["refused"] == 1
+
+
 @pytest.mark.parametrize(("role", "name", "why"), [("client", "n2", "speak as a node"), ("node", "n3", "not of 'n2'")])
 async def test_a_peer_needs_its_own_certificate(
     sandbox: Any, until: Any, authority: Authority, caplog: pytest.LogCaptureFixture, role: str, name: str, why: str

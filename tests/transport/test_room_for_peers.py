@@ -33,12 +33,12 @@ async def test_full_ports_leave_descriptors_for_peers_and_the_log(sandbox, monke
     assert 1024 - clients - strangers == tcp_clients.DESCRIPTORS_KEPT
 
 
-@pytest.mark.parametrize("cut", [0, 4, 10])
-async def test_a_request_without_values_is_refused_by_its_head_when_it_is_large(sandbox, cut):
+@pytest.mark.parametrize(("kind", "cut"), [(wire.STATUS, 0), (wire.LOGIN, 4), (wire.ACCESS, 10)])
+async def test_a_request_without_values_is_refused_by_its_head_when_it_is_large(sandbox, kind, cut):
     port = await sandbox.clients_port()
     port.own = sandbox.own(role="client", limits=wire.Limits())
     client = await sandbox.client(port.address)
-    head, accepted = wire.REQUEST_START.pack(SMALL_REQUEST_BYTES + 1, wire.STATUS, 1, 7), port.connections[1]
+    head, accepted = wire.REQUEST_START.pack(SMALL_REQUEST_BYTES + 1, kind, 1, 7), port.connections[1]
 
     accepted.data_received(head[:cut])
     accepted.data_received(head[cut:])

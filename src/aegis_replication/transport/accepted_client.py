@@ -20,10 +20,12 @@ from aegis_replication.transport.sockets import as_transport, remote_address, tu
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import (
+    ACCESS,
     ADMIN,
     BACKUP,
     LENGTH,
     LIMIT_EXCEEDED,
+    LOGIN,
     MANAGE,
     OK,
     PING,
@@ -32,6 +34,7 @@ from aegis_replication.wire import (
     REQUEST_KINDS,
     REQUEST_START,
     ROUTES,
+    SHARD_BACKUP,
     STATUS,
     UNKNOWN,
     Hello,
@@ -45,7 +48,7 @@ from aegis_replication.wire import (
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
 
-_SMALL_KINDS: Final = frozenset((STATUS, ADMIN, BACKUP, ROUTES, MANAGE))
+_SMALL_KINDS: Final = frozenset((STATUS, ADMIN, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS, SHARD_BACKUP))
 _HEAD_BYTES: Final = REQUEST_START.size
 _SMALLEST: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
 _NIL: Final = msgspec.msgpack.encode(None)

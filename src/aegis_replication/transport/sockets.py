@@ -3,9 +3,13 @@
 import asyncio
 import os
 import socket
-from typing import cast
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import TypeVar, cast
 
 from aegis_replication.forks import in_children, let_go
+
+T = TypeVar("T")
 
 
 def as_transport(transport: asyncio.BaseTransport) -> asyncio.Transport:
@@ -57,6 +61,12 @@ def socket_error(error: OSError) -> str:
     if isinstance(error, socket.gaierror) or not error.errno:
         return error.strerror or str(error)
     return os.strerror(error.errno)
+
+
+def first_of_busiest(connections: Collection[T], address_of: Callable[[T], str]) -> T:
+    """Return the first of `connections` from the address that has the most of them."""
+    per_address = Counter(map(address_of, connections))
+    return max(connections, key=lambda each: per_address[address_of(each)])
 
 
 def descriptors_max() -> int:

@@ -22,7 +22,7 @@ from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter, quoted
-from aegis_replication.transport.sockets import wait_for_event
+from aegis_replication.transport.sockets import first_of_busiest, wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import with_tls
@@ -243,8 +243,7 @@ class TcpPeerTransport:
         """
         self.unidentified[connection] = None
         if len(self.unidentified) > UNIDENTIFIED_MAX:
-            per_address = Counter(each.remote for each in self.unidentified)
-            oldest = max(self.unidentified, key=lambda each: per_address[each.remote])
+            oldest = first_of_busiest(self.unidentified, lambda each: each.remote)
             self.on_late(oldest, f"more than {UNIDENTIFIED_MAX} connections without a handshake")
 
     def find_refusal(self, hello: Hello) -> Refusal | None:

@@ -12,6 +12,8 @@ from aegis_replication.transport.grpc.server import DESCRIPTORS_EACH, GrpcServer
 from aegis_replication.transport.kinds import wait_streams_closed
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from aegis_replication.transport.tls import node_mismatch
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import Hello
 
 
@@ -25,7 +27,7 @@ class GrpcPeerTransport(TcpPeerTransport):
 
     def __init__(self, own: Hello, peers: Mapping[NodeId, str], **options: Any) -> None:
         super().__init__(own, peers, **options)
-        self.server = GrpcServer(lambda: AcceptedPeer(self))
+        self.server = GrpcServer(lambda: AcceptedPeer(self), self.on_stranger)
 
     async def start(self, handler: PeerHandler) -> None:
         """Listen, and dial every peer until `stop`. Raises ConfigError when this node can't listen at its address."""
@@ -40,7 +42,8 @@ class GrpcPeerTransport(TcpPeerTransport):
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
         """Give a connection to the gRPC server, and return True."""
-        self.server.adopt(transport, first)
+        refusal = self.credentials and self.credentials.is_required and node_mismatch(certified_of(transport))
+        self.server.adopt(transport, first, is_stranger=bool(refusal))
         return True
 
 
@@ -55,7 +58,7 @@ class GrpcClientPort(TcpClientPort):
     def __init__(self, own: Hello, *, takes_tcp: bool = False, **options: Any) -> None:
         super().__init__(own, **options)
         self.kind = "both" if takes_tcp else "grpc"
-        self.server = GrpcServer(lambda: AcceptedClient(self))
+        self.server = GrpcServer(lambda: AcceptedClient(self), self.on_stranger)
 
     async def start(self, handler: ClientHandler) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
@@ -69,5 +72,7 @@ class GrpcClientPort(TcpClientPort):
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
         """Give a connection to the gRPC server, and return True."""
-        self.server.adopt(transport, first)
+        certified, encrypted = certified_of(transport), is_encrypted(transport)
+        refusal = self.credentials and self.credentials.client_refusal(certified, is_encrypted=encrypted)
+        self.server.adopt(transport, first, is_stranger=bool(refusal))
         return True

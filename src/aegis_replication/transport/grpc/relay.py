@@ -85,7 +85,7 @@ class Relay(asyncio.Protocol):
 
 
 def new_target() -> str:
-    """Return an address for a Unix socket that nobody can guess, as gRPC writes it.
+    """Return an address for a Unix socket that nobody can take in advance, as gRPC writes it.
 
     It is in Linux's abstract namespace: it needs no directory, and a killed process leaves no file behind.
     """

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
@@ -15,11 +14,14 @@ from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_targ
 from aegis_replication.transport.grpc.runtime import OPTIONS, start_grpc
 from aegis_replication.transport.grpc.stream import ENDED, StreamTransport
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
-from aegis_replication.transport.sockets import descriptors_max, remote_address
+from aegis_replication.transport.sockets import descriptors_max, first_of_busiest, remote_address
 
 DESCRIPTORS_EACH: Final = 3  # of a connection: its own, and both ends of its Unix socket
 UNUSED_MAX: Final = 1024  # connections without a stream, such as those of health checks
 STREAMS_MAX: Final = 128  # on one connection
+STRANGER_BYTES_MAX: Final = (
+    16 * 1024
+)  # from a caller that TLS doesn't admit, once it has a stream
 STOP_SECONDS: Final = 0.25  # for calls to send their last bytes
 
 _SERVER_OPTIONS: Final = (
@@ -35,26 +37,43 @@ _SERVER_OPTIONS: Final = (
 
 
 class _Connection(Relay):
-    """A caller's HTTP/2 connection."""
+    """A caller's HTTP/2 connection. A stranger, whom TLS does not admit, is served only health checks."""
 
-    def __init__(self, remote: str) -> None:
+    def __init__(self, remote: str, on_refused: Callable[[str], None], *, is_stranger: bool) -> None:
         super().__init__()
         self.remote = remote  # the IP address it comes from
         self.target = new_target()  # by which gRPC knows the caller
         self.streams = 0
+        self.is_stranger = is_stranger
+        self._on_refused = on_refused
+        self._received_bytes = 0
+
+    def data_received(self, data: bytes) -> None:
+        """Count `data`, and pass it on to gRPC."""
+        self._received_bytes += len(data)
+        super().data_received(data)
+        self.check_size()
+
+    def check_size(self) -> None:
+        """Close the connection of a stranger that sends much. gRPC would keep an unfinished message for each stream."""
+        is_too_much = self.is_stranger and self.streams and self._received_bytes > STRANGER_BYTES_MAX
+        if is_too_much and not self.transport.is_closing():
+            self._on_refused(f"refused {self.remote}: over {STRANGER_BYTES_MAX:,} bytes without a fitting certificate")
+            self.abort()
 
 
 class GrpcServer:
     """Gives each stream to a protocol of `factory`, as a listening socket does with each connection.
 
-    The port counts and limits streams as it does connections. That leaves the connections without a stream: of too
-    many, the oldest from the address with the most is closed, so they can't keep a peer or a client out.
+    The port counts and limits streams as it does connections. That leaves the connections without a stream, and
+    those of strangers: of too many, the oldest from the address with the most is closed, so they can't keep a peer or a
+    client out. `on_refused` gets a line for the log when a stranger is cut off.
     """
 
-    def __init__(self, factory: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(self, factory: Callable[[], asyncio.Protocol], on_refused: Callable[[str], None]) -> None:
         self.health = Health()
-        self.unused: dict[_Connection, None] = {}  # connections without a stream, the oldest first
-        self._factory = factory
+        self.unused: dict[_Connection, None] = {}  # connections without a stream or of strangers, the oldest first
+        self._factory, self._on_refused = factory, on_refused
         self._target = ""
         self._server: grpc.aio.Server | None = None
         self._connections: dict[str, _Connection] = {}  # by target
@@ -89,9 +108,9 @@ class GrpcServer:
             connection.abort()
         await asyncio.gather(*self._tasks)
 
-    def adopt(self, transport: asyncio.Transport, first: bytes) -> None:
+    def adopt(self, transport: asyncio.Transport, first: bytes, *, is_stranger: bool) -> None:
         """Take over a connection that speaks HTTP/2, of which the bytes `first` were read already."""
-        connection = _Connection(remote_address(transport))
+        connection = _Connection(remote_address(transport), self._on_refused, is_stranger=is_stranger)
         transport.set_protocol(connection)
         connection.connection_made(transport)
         connection.data_received(first)
@@ -122,8 +141,7 @@ class GrpcServer:
         """Count a connection that has no stream. Such ones get an eighth of the process's descriptors at most."""
         self.unused[connection] = None
         if len(self.unused) > min(UNUSED_MAX, descriptors_max() // (8 * DESCRIPTORS_EACH)):
-            per_address = Counter(each.remote for each in self.unused)
-            oldest = max(self.unused, key=lambda each: per_address[each.remote])
+            oldest = first_of_busiest(self.unused, lambda each: each.remote)
             del self.unused[oldest]
             oldest.abort()
 
@@ -135,11 +153,13 @@ class GrpcServer:
         if connection is None or connection.transport.is_closing():
             await context.abort(grpc.StatusCode.UNAVAILABLE, "connect to the node's port")
         connection.streams += 1
-        self.unused.pop(connection, None)
+        if not connection.is_stranger:
+            self.unused.pop(connection, None)
         protocol = self._factory()
         stream = StreamTransport(protocol, connection.transport)
         try:
             protocol.connection_made(stream)
+            connection.check_size()
             await stream.carry(messages, context.write)
         finally:
             stream.abort()
