@@ -89,11 +89,15 @@ class Turn:
 
     def send_back(self, why: str) -> None:
         """Tell clients to send again all reads that wait, and all requests that the engine hasn't taken yet."""
-        callers = [(request.connection, request.number) for request in self.from_clients]
+        replies = []
+        for request in self.from_clients:
+            # To an update of an object, DROPPED would say that no earlier copy of it has counted either.
+            status = wire.OVERLOADED if request.kind == wire.OBJECT_UPDATE else wire.DROPPED
+            replies.append(reply_error((request.connection, request.number), status, why))
         self.from_clients = []
         for replica in self.engine.replicas.values():
-            callers += replica.reads.drop_all()
-        self._host.send_replies([reply_error(caller, wire.DROPPED, why) for caller in callers])
+            replies += [reply_error(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
+        self._host.send_replies(replies)
 
     def carry_out(self) -> None:
         """Carry out the effects: messages first, then one flush for all groups, then what the flush allows.
