@@ -164,6 +164,8 @@ def decode_access(body: bytes) -> AccessRequest:
         raise InvalidArgument(f"not a request about users: {error}") from None
     if request.change is not None:
         check_change(request.change)
+        if not request.id:
+            raise InvalidArgument("a change of users without an id: give each a random id other than 0")
     return request
 
 

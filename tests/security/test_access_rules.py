@@ -12,7 +12,7 @@ from aegis_replication.access import CLUSTER_ADMIN, Account, AddUser, Role, chan
 from aegis_replication.client.tokens import Login, LoginDialer, find_token, new_token
 from aegis_replication.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
 from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.errors import AegisError, ChangeRefused, Refused
+from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
 from aegis_replication.node.failures import ADDRESSES_MAX, Failures
 from aegis_replication.transport.tls import Tls
 
@@ -130,3 +130,8 @@ def test_only_so_many_addresses_are_remembered() -> None:
         failures.note("denied", str(number), "why")
 
     assert failures.note("denied", "0", "why") == 0.025
+
+
+def test_a_change_without_an_id_is_refused_since_the_next_would_pass_for_its_copy() -> None:
+    with pytest.raises(InvalidArgument, match="random id"):
+        access.decode_access(msgspec.msgpack.encode([["remove user", "shop"]]))

@@ -88,7 +88,7 @@ def test_a_user_prepares_and_settles_only_its_own_transactions() -> None:
 
 
 def about_users(change: Any) -> tuple[int, bytes]:
-    return wire.ACCESS, encode(access.AccessRequest(change))
+    return wire.ACCESS, encode(access.AccessRequest(change, 1))
 
 
 @pytest.mark.parametrize(

@@ -273,3 +273,45 @@ async def test_a_new_node_that_has_data_but_no_rules_yet_shows_none(
         assert not node.guard.users
         assert sent
         assert b"secret" not in b"".join(sent)
+
+
+@story
+async def test_an_update_of_an_object_that_is_sent_again_as_the_rules_change_counts_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        node, counter = cluster.nodes["n1"], cluster.client().crdt("visits", "GCounter")
+        await counter.increment()
+        with monkeypatch.context() as patch:
+            patch.setattr(node.client_ports[0], "reply", lambda *_: None)
+            unanswered = asyncio.ensure_future(counter.increment())
+            await asyncio.sleep(0.1)
+        changes = [True]
+
+        def follow_rules() -> bool:
+            is_back = any(request.kind == wire.OBJECT_UPDATE for request in node._turn.from_clients)
+            return bool(is_back and changes and changes.pop())
+
+        monkeypatch.setattr(node.guard, "follow_rules", follow_rules)
+        await unanswered
+
+        assert (changes, await counter.value()) == ([], 2)
+
+
+@story
+async def test_a_denied_list_of_transactions_blames_no_shard_and_a_dry_run_is_no_order(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "aegis.audit")
+    async with LocalCluster(1, shards=2, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="o/"))
+
+        with pytest.raises(PermissionDenied, match="read without a prefix"):
+            await shop.unsettled_transactions()
+        for dry_run in (True, False):
+            await aegis.Cluster(root).rebalance(dry_run=dry_run)
+
+    assert "user shop lacks a role for a read" in caplog.text
+    assert caplog.text.count("state=asked: Rebalance") == 1

@@ -10,7 +10,7 @@ import msgspec
 from aegis_replication.client.calls import ShardSplit
 from aegis_replication.client.groups import Group
 from aegis_replication.client.levels import QUORUM, READINGS
-from aegis_replication.errors import AegisError
+from aegis_replication.errors import AegisError, PermissionDenied, Unauthenticated
 from aegis_replication.ids import GroupId
 from aegis_replication.state_machine.two_phase import TransactionId, Unsettled, UnsettledPart, anchor_of, format_id
 
@@ -37,7 +37,10 @@ class UnsettledTransactions(msgspec.Struct, frozen=True):
 async def find_unsettled(
     groups: Mapping[GroupId, Group], only: TransactionId | None, seconds: float
 ) -> UnsettledTransactions:
-    """Ask the leaders of all shards for their unsettled transactions, or `only` for one. Raises ShardSplit."""
+    """Ask the leaders of all shards for their unsettled transactions, or `only` for one.
+
+    Raises ShardSplit, PermissionDenied or Unauthenticated.
+    """
     found: dict[TransactionId, dict[GroupId, UnsettledPart]] = {}
     silent: dict[GroupId, str] = {}
 
@@ -45,7 +48,7 @@ async def find_unsettled(
         """Note what one shard holds, or why it doesn't tell."""
         try:
             body = await groups[shard].ask(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
-        except ShardSplit:
+        except (ShardSplit, PermissionDenied, Unauthenticated):
             raise
         except AegisError as error:
             silent[shard] = str(error)

@@ -107,7 +107,7 @@ class UsersClient(MembersClient):
         if change is not None:
             access.check_change(change)
             what = access.describe_change(change)
-        body = msgspec.msgpack.encode(access.AccessRequest(change, secrets.randbits(63)))
+        body = msgspec.msgpack.encode(access.AccessRequest(change, 1 + secrets.randbits(62)))
         reply = msgspec.msgpack.decode(await self._request(wire.ACCESS, what, body, deadline), type=access.AccessReply)
         if reply.lagging:
             log.warning("%s: done, but not yet on %s: see `aegis status`", what, ", ".join(reply.lagging))

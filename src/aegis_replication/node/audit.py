@@ -1,4 +1,4 @@
-"""The audit log: a line when a leader takes an admin's order, and one with the outcome."""
+"""The audit log: a line when a node takes an admin's order, and one with the outcome."""
 
 import logging
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ class Audit:
 
 
 def _describe(kind: int, body: bytes) -> str:
-    """Return the order in a request of AUDITED_KINDS; "" for a question or a malformed request."""
+    """Return the order in a request of AUDITED_KINDS; "" for a question, a dry run or a malformed request."""
     try:
         if kind == wire.ACCESS:
             change = decode_access(body).change
@@ -62,6 +62,7 @@ def _describe(kind: int, body: bytes) -> str:
             return "begin a backup" if isinstance(decode_backup_request(body), Pause) else ""
         if is_description(kind, body):
             return ""
-        return ascii(decode_admin(body) if kind == wire.ADMIN else decode_management(body))
+        order = decode_admin(body) if kind == wire.ADMIN else decode_management(body)
+        return "" if getattr(order, "is_dry_run", False) else ascii(order)
     except InvalidArgument:
         return ""

@@ -27,6 +27,18 @@ NOT_ADMITTED: Final = (
 )
 """All that a stranger is told, whatever was wrong."""
 
+# For the log, which holds no keys.
+_REQUEST_NAMES: Final = {
+    wire.COMMAND: "a write",
+    wire.QUERY: "a read",
+    wire.READ: "a read",
+    wire.OBJECT_UPDATE: "an update of an object",
+    wire.OBJECT_QUERY: "a read of objects",
+    wire.BACKUP: "a backup",
+    wire.SHARD_BACKUP: "a backup",
+    wire.ACCESS: "a request about users",
+}
+
 # No user can have these names.
 _ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
 _PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
@@ -116,7 +128,7 @@ class Guard:
                 if kind in AUDITED_KINDS:
                     self.audit.on_request(connection, request, rights.user, visitor.origin.address)
             elif objection.is_failure:
-                why = f"user {rights.user} lacks a role for a request of kind {kind}"  # logs hold no keys
+                why = f"user {rights.user} lacks a role for {_REQUEST_NAMES.get(kind, 'an order')}"
                 seconds = self.failures.note("denied", visitor.origin.address, why)
                 self._delay(visitor, reply_error(caller, objection.status, objection.detail), seconds)
             else:
