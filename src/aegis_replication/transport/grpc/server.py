@@ -19,9 +19,7 @@ from aegis_replication.transport.sockets import descriptors_max, first_of_busies
 DESCRIPTORS_EACH: Final = 3  # of a connection: its own, and both ends of its Unix socket
 UNUSED_MAX: Final = 1024  # connections without a stream, such as those of health checks
 STREAMS_MAX: Final = 128  # on one connection
-STRANGER_BYTES_MAX: Final = (
-    16 * 1024
-)  # from a caller that TLS doesn't admit, once it has a stream
+STRANGER_BYTES_MAX: Final = 16 * 1024  # from a caller that TLS doesn't admit, once it has a stream
 STOP_SECONDS: Final = 0.25  # for calls to send their last bytes
 
 _SERVER_OPTIONS: Final = (
