@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 import virtual_time
@@ -330,3 +331,34 @@ def test_one_address_leaves_connections_for_others() -> None:
             assert "32 connections from you" in callers[32].answer()[2]["error"]
 
     run(test)
+
+
+def test_a_token_in_a_malformed_header_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+
+    async def test() -> None:
+        async with client_port() as opened:
+            caller = Caller(opened)
+            caller.send(get("/livez", "Authorization: Bearer secret\r"))  # from a file with the line ends of Windows
+            await caller.settle()
+
+    run(test)
+    assert "no HTTP/1.1" in caplog.text
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("headers", [(), ("Authorization: Bearer guess",)])
+def test_a_probe_counts_as_a_failure_only_with_a_wrong_token(headers: tuple[str, ...]) -> None:
+    guard = Mock(identify=lambda *_: None, note_stranger=Mock(return_value=0.0))
+
+    async def test() -> None:
+        async with client_port() as opened:
+            opened.guard = lambda: guard
+            caller = Caller(opened)
+            caller.send(get("/livez", *headers))
+            await caller.settle()
+
+            assert caller.answer()[0] == 200
+
+    run(test)
+    assert guard.note_stranger.call_count == len(headers)

@@ -38,3 +38,11 @@ def test_scheme_and_port_may_be_left_out(text: str, endpoints: tuple[str, ...]) 
 def test_what_names_no_node_is_refused_with_an_example(text: str, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         parse_endpoints(text)
+
+
+@pytest.mark.parametrize("text", ["aegis://root:secret@n1:7480", "https://secret@n1"])
+def test_a_token_in_an_address_is_refused_and_not_repeated(text: str) -> None:
+    with pytest.raises(InvalidArgument, match="--token-file") as raised:
+        parse_endpoints(text)
+
+    assert "secret" not in str(raised.value)

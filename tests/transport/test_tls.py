@@ -233,3 +233,10 @@ async def test_a_burst_of_handshakes_is_spread_over_turns(certs):
         seen.append(len(steps))
 
     assert seen == [2, 4, 5]
+
+
+async def test_a_client_at_the_port_for_peers_is_not_advised_to_become_a_node(sandbox, certs, dial):
+    port = await sandbox.peers_port({}, credentials=Credentials(certs.good("node", "n1"), "n1"))
+
+    with pytest.raises(Refused, match="port for peers"):
+        await dial(port, certs.good("client", "alice"))

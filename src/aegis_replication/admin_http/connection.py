@@ -95,7 +95,7 @@ class HttpConnection:
                     await self._give_up(error(408, f"send the whole request head within {limits.head_seconds:g} s"))
                 return
             except h11.RemoteProtocolError as malformed:
-                self._refuse("garbage", f"no HTTP/1.1: {malformed}")
+                self._refuse("garbage", "no HTTP/1.1 request")  # h11's text quotes the line, which may hold a token
                 await self._give_up(self._explain(malformed))
                 return
             if request is None:

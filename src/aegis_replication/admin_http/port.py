@@ -24,6 +24,8 @@ log = logging.getLogger("aegis.node")
 
 _NO_PAGES: Final[Mapping[str, Page]] = {}
 _LIMITS: Final = HttpLimits()
+_NO_TLS: Final = error(400, "this port requires TLS: use https://")
+_NO_CERTIFICATE: Final = error(403, "this page requires a certificate: show one that `aegis cert client` has made")
 _NO_USER: Final = error(401, "show a user's token or certificate", ("WWW-Authenticate", "Bearer"))
 _PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
 
@@ -139,24 +141,29 @@ class HttpPort:
         """Return the answer to a request. Each is made in a turn of the event loop of its own."""
         async with self._turn:
             await asyncio.sleep(0)
-            guard, origin = self.guard(), Origin(request.address, request.certified)
-            is_admitted = guard is None or guard.identify(origin, request.token_digest) is not None
-            answer = self._answer(request, is_admitted)
-        if guard is not None and answer is _NO_USER:
-            await asyncio.sleep(guard.note_stranger(origin, request.token_digest))
+            answer, delay_seconds = self._answer(request)
+        if delay_seconds:
+            await asyncio.sleep(delay_seconds)
         self.requests[request.path if request.path in self.pages else "other", answer.status] += 1
         return answer
 
-    def _answer(self, request: Request, is_admitted: bool) -> Answer:
-        """Return as much of the answer as the caller may see. Strangers' probes get the status alone."""
+    def _answer(self, request: Request) -> tuple[Answer, float]:
+        """Return as much of the answer as the caller may see, and for how many seconds it has to wait.
+
+        A stranger's probe gets the status alone. That shows whether a token is valid, so a wrong one is a failure.
+        """
+        guard, origin = self.guard(), Origin(request.address, request.certified)
+        is_probe, delay_seconds = request.path in _PROBES, 0.0
         if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
             if not request.is_encrypted:
-                return error(400, "this port requires TLS: use https://")
-            if request.path not in _PROBES:
-                return error(403, "this page requires a certificate: show one that `aegis cert client` has made")
-        elif is_admitted:
-            return self._find_page(request)
-        return Answer(self._find_page(request).status, b"{}\n") if request.path in _PROBES else _NO_USER
+                return _NO_TLS, 0.0
+            if not is_probe:
+                return _NO_CERTIFICATE, 0.0
+        elif guard is None or guard.identify(origin, request.token_digest) is not None:
+            return self._find_page(request), 0.0
+        elif request.token_digest or not is_probe:
+            delay_seconds = guard.note_stranger(origin, request.token_digest)
+        return Answer(self._find_page(request).status, b"{}\n") if is_probe else _NO_USER, delay_seconds
 
     def _find_page(self, request: Request) -> Answer:
         """Return the page that is asked for, or why there is none."""

@@ -203,6 +203,8 @@ class AcceptedPeer(WatchedProtocol):
         if port.credentials and (
             reason := port.credentials.peer_refusal(hello.node, self.certified, is_encrypted=encrypted)
         ):
+            if encrypted and hello.role == "client":
+                reason = "this is a node's port for peers: clients have a port of their own"
             port.on_stranger(f"refused {self.remote}: {reason}")
             self.transport.write(encode_refusal(anonymous(port.own), Refusal(REFUSED_FOR_GOOD, reason)))
             self.close()
