@@ -197,7 +197,7 @@ async def test_the_largest_length_costs_only_what_comes(sandbox: Any, until: Any
 @pytest.mark.parametrize(
     "data",
     [
-        *[pytest.param(packet(kind, b"x"), id=f"kind-{kind}") for kind in (0, 16, 19, 32, 50, 99, HELLO)],
+        *[pytest.param(packet(kind, b"x"), id=f"kind-{kind}") for kind in (0, 16, 19, 32, 63, 99, HELLO)],
         pytest.param(packet(REQUEST_VOTE, bytes(SMALL_PACKET_BYTES)), id="a-vote-too-large"),
         pytest.param(packet(ALIVE, bytes(SMALL_PACKET_BYTES)), id="a-sign-of-life-too-large"),
         pytest.param(packet(PIECE), id="a-piece-without-flag"),
