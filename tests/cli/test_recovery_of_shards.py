@@ -16,7 +16,8 @@ from aegis_replication.client.settlements import Settlements
 from aegis_replication.cluster import Cluster
 from aegis_replication.crdt import PNCounter
 from aegis_replication.engine.replica import Replica
-from aegis_replication.errors import DiskFailed
+from aegis_replication.errors import ConfigError, DiskFailed
+from aegis_replication.node.snapshot_work import SnapshotWork
 from aegis_replication.offline import recovering_shards
 
 
@@ -107,6 +108,30 @@ def test_a_survivor_that_has_seen_half_of_a_split_keeps_all_keys(aegis, tmp_path
     assert run(read_and_write(tmp_path, "n3")) == KEYS
 
 
+@pytest.mark.parametrize("knows_split", [False, True])
+def test_a_survivor_that_released_keys_before_it_had_their_new_shard_keeps_them(aegis, tmp_path, knows_split):
+    def save_little_on_n3(work, request, begin=SnapshotWork.begin):
+        if work._node != "n3" or request.group == 0:
+            begin(work, request)
+
+    async def split():
+        async with LocalCluster(3, shards=1, directory=tmp_path, seed=1) as cluster:
+            await fill(db := cluster.client())
+            await at_rest(db)
+            with deaf(("n3", 3 if knows_split else 0)), patch.object(SnapshotWork, "begin", save_little_on_n3):
+                await asyncio.sleep(1.0)
+                await Cluster(db).split(2)
+                await asyncio.sleep(0.5)
+                await cluster.close()
+
+    run(split())
+
+    ran = recover(aegis, "n3")
+
+    assert run(read_and_write(tmp_path, "n3")) == KEYS
+    assert sum(row["keys"] for row in ran.json["groups"]) == len(KEYS)
+
+
 def test_survivors_keep_their_objects(aegis, tmp_path):
     async def count_one(*names, **options):
         async with started(tmp_path, *names, **options) as db:
@@ -194,6 +219,9 @@ def test_an_interrupted_recovery_can_be_repeated(aegis, tmp_path, monkeypatch):
     for last in range(7):  # two identities, three replicas, two catalogs
         steps, copy = count(), shutil.copytree(tmp_path / "stored", tmp_path / str(last))
         assert "the power is gone" in recover(aegis, f"{last}/n1", f"{last}/n2").err
+        if last == 3:
+            with pytest.raises(ConfigError, match="recovery of node n1 was interrupted"):
+                run(read_and_write(copy, "n1", "n2", "n3", "n4"))
         recover(aegis, f"{last}/n1", f"{last}/n2")
 
         assert run(read_and_write(copy, "n1", "n2")) == KEYS

@@ -66,7 +66,13 @@ def make_engine(
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
     shards = ShardOptions(founding_settings(options.shards, storage.identity), options.shards.site, make_machine)
-    return ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+    if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
+        raise ConfigError(
+            f"the recovery of node {node} was interrupted: stop all nodes, and repeat `aegis cluster recover --unsafe` "
+            "with the same directories"
+        )
+    return engine
 
 
 def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[GroupId, RecoveredGroup]) -> None:

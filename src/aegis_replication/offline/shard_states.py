@@ -12,7 +12,7 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.state_machine.splitting import Release, Split, SplitOff, shard_state_of
+from aegis_replication.state_machine.splitting import Split, SplitOff, shard_state_of
 from aegis_replication.state_machine.two_phase import Forget, Resolve, TransactionId, anchor_of
 
 
@@ -46,6 +46,8 @@ class ShardStates:
             self.shards[shard.id] = replace(shard, generation=max(shard.generation, least_generation))
         is_parent = least_generation < shard.generation
         self.sources[shard.id], self.keys[shard.id] = shard.id, len(shard_state_of(self._fit(machine, shard)))
+        if not is_parent:
+            self.keys[shard.id] += len(shard_state_of(_loaded(state.split_off)))
         return is_parent
 
     def _find_source(self, shard: Shard, parents: Iterable[Shard]) -> None:
@@ -93,8 +95,7 @@ class ShardStates:
             return None
         self._resolve(machine, list(state.intents.prepared))  # as happened before the real split
         _carry_out(machine, Split(self._strategy, at))
-        taken = state.split_off
-        _carry_out(machine, Release())
+        taken, state.split_off = state.split_off, None
         return taken
 
     def _resolve(self, machine: SessionMachine, transactions: Iterable[TransactionId]) -> None:

@@ -13,6 +13,7 @@ from aegis_replication.offline.recovering import configuration_of, last_entry
 from aegis_replication.offline.shard_states import ShardStates
 from aegis_replication.state_machine.catalog import catalog_machine, catalog_of, shard_machine
 from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.state_machine.splitting import shard_state_of
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.inspection import Inspection
 
@@ -51,8 +52,7 @@ class Directory(msgspec.Struct, frozen=True):
     @property
     def is_half_recovered(self) -> bool:
         """Whether a recovery has given it a new incarnation, and not yet the new catalog."""
-        members = configuration_of(self.groups[CATALOG_GROUP])
-        return bool(self.identity.first_incarnation) and not self.is_known_to(members)
+        return self.identity.is_half_recovered(configuration_of(self.groups[CATALOG_GROUP]).incarnations)
 
 
 def read_directory(inspection: Inspection) -> Directory:
@@ -90,8 +90,13 @@ class Survivors:
         return Configuration()
 
     def replay(self, group: GroupId) -> SessionMachine:
-        """Return a machine that has applied the whole best log of `group`, committed or not."""
+        """Return a machine that has applied the whole best log of `group`, committed or not.
+
+        A shard keeps the keys that it split off last, also behind a release: the nodes that took them may be lost.
+        """
         machine = catalog_machine() if group == CATALOG_GROUP else shard_machine()
+        if group != CATALOG_GROUP:
+            shard_state_of(machine).ignore_releases()
         for best in self.holders(group)[:1]:
             found, applied = best.groups[group], 0
             if found.snapshot is not None:

@@ -30,7 +30,7 @@ _PIECE_BYTES: Final = 128 * 1024
 """The size of the pieces that are split off. It decides states: never change it."""
 
 _RUNS: Final = 1_024
-"""Into at least so many runs of keys a large state is divided when it is weighed."""
+"""A large state is weighed in at least so many runs of keys."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
@@ -92,6 +92,10 @@ class ShardState(Participant):
         while keys := list(islice(self._keys.irange(start), length)):
             yield keys[0], len(keys), sum([len(key) + len(self._items[key][0]) for key in keys])
             start = keys[-1] + b"\0"
+
+    def ignore_releases(self) -> None:
+        """Keep what is split off until the next split. Only for replaying a log outside of a running group."""
+        self._handlers[Release] = lambda command: None
 
     # --- commands ---
 

@@ -1,6 +1,6 @@
 """What a node needs of its disk, as protocols. A data directory implements them, and so does a storage in memory."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -45,6 +45,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     def log_incarnation(self) -> int:
         """The incarnation in segments and records, by which those of another directory are recognised."""
         return self.first_incarnation or self.incarnation
+
+    def is_half_recovered(self, incarnations: Mapping[NodeId, int]) -> bool:
+        """Whether a recovery has renewed this directory, and the `incarnations` in its log are still the old ones."""
+        return bool(self.first_incarnation) and incarnations.get(self.node, self.incarnation) != self.incarnation
 
     def renewed(self, incarnation: int) -> "Identity":
         """Return the identity with a new incarnation, so that former peers take the node for another one.
