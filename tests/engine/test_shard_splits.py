@@ -7,7 +7,7 @@ from aegis_replication import wire
 from aegis_replication.consensus.changes import Remove
 from aegis_replication.consensus.messages import AppendEntries, AppendReply
 from aegis_replication.engine.effects import SaveSnapshot
-from aegis_replication.engine.events import Received, SnapshotFailed
+from aegis_replication.engine.events import Received, SnapshotFailed, SnapshotSaved
 from aegis_replication.engine.shards import splits
 from aegis_replication.management import MoveReplica, SetPolicy, SplitShard
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
@@ -146,10 +146,23 @@ def test_a_first_snapshot_that_fails_is_written_again():
     cluster = filled()
     order_unsaved(cluster)
 
+    assert [request.is_urgent for request in cluster.held] == [True] * 3
     for engine in cluster.engines.values():
         engine.handle(SnapshotFailed(NEW))
 
     assert_is_split(cluster)
+
+
+def test_the_released_keys_leave_a_disk_that_was_busy_at_the_release():
+    cluster = filled(1, replication_factor=1)
+    cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
+    compact(cluster, "n1")
+    cluster.split(b"m")
+
+    cluster.engines["n1"].handle(SnapshotSaved(SHARD, cluster.held.pop().meta, 100))
+    cluster.pass_time(100)
+
+    assert [b"right" in b"".join(request.pieces) for request in cluster.held] == [False]
 
 
 def test_a_replayed_split_brings_nothing_back():

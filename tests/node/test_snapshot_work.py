@@ -157,7 +157,8 @@ def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
     return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=News("n1")), storage, answers
 
 
-async def test_snapshots_of_a_node_wait_for_one_another() -> None:
+@pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])
+async def test_snapshots_of_a_node_wait_for_one_another(urgent: int) -> None:
     work, _, answers = started_work()
     pulled = []
 
@@ -166,14 +167,14 @@ async def test_snapshots_of_a_node_wait_for_one_another() -> None:
             pulled.append(group)
             yield b"x"
 
-    for group in (2, 3, 4, CATALOG_GROUP):
-        work.begin(SaveSnapshot(group, META, pieces(group)))
+    for group in (2, 3, 4, urgent):
+        work.begin(SaveSnapshot(group, META, pieces(group), is_urgent=group == 5))
     async with asyncio.timeout(60):
         saved = {type(await answers.get()) for _ in range(4)}
     await work.stop()
 
     assert saved == {SnapshotSaved}
-    assert pulled == [2, CATALOG_GROUP, 2, CATALOG_GROUP, 3, 3, 4, 4]
+    assert pulled == [2, urgent, 2, urgent, 3, 3, 4, 4]
 
 
 async def test_dropping_ends_all_work_on_a_group_and_on_no_other(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True):
     group: GroupId
     meta: SnapshotMeta
     pieces: Iterator[bytes]  # pulled at the host's pace; each pull is a bounded amount of work
+    is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
 
 
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):

@@ -12,14 +12,14 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 class Snapshots:
     """The snapshots of one group on this node. Only the host says which one is the newest on disk."""
 
-    __slots__ = ("_group", "_raft", "_saving", "applied_bytes", "applied_commands", "newest", "size_bytes")
+    __slots__ = ("_group", "_raft", "applied_bytes", "applied_commands", "newest", "saving", "size_bytes")
 
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup) -> None:
         self._group, self._raft = group, raft
         # The newest snapshot that is complete on disk. Followers that are too far behind are sent this one.
         self.newest: SnapshotMeta | None = None if raft.repair.lacks_state else recovered.snapshot
         # The snapshot that the host is writing.
-        self._saving: SnapshotMeta | None = None
+        self.saving: SnapshotMeta | None = None
         # Size of the newest snapshot; 0 if this process neither wrote nor received it.
         self.size_bytes = 0
         # Commands, and bytes of their entries, that were applied since the last snapshot was begun.
@@ -29,7 +29,7 @@ class Snapshots:
     @property
     def is_saving(self) -> bool:
         """Whether the host is writing a snapshot."""
-        return self._saving is not None
+        return self.saving is not None
 
     def on_applied(self, entry: Entry) -> None:
         """Count an applied entry: the next snapshot will hold its effect."""
@@ -38,7 +38,7 @@ class Snapshots:
 
     def is_due(self, *, is_sending: bool) -> bool:
         """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower."""
-        return self._saving is None and is_due(
+        return self.saving is None and is_due(
             self._raft.config,
             commands=self.applied_commands,
             size_bytes=self.applied_bytes,
@@ -48,20 +48,20 @@ class Snapshots:
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Have the host write the state as it is now, after entry `applied`."""
-        self._saving = self._raft.snapshot_meta()
-        assert self._saving.index == applied, f"a snapshot at {self._saving.id} of a state at {applied}"
+        self.saving = self._raft.snapshot_meta()
+        assert self.saving.index == applied, f"a snapshot at {self.saving.id} of a state at {applied}"
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
-            machine.sync(self._saving.id)  # durable before the entries that it came from are deleted
-        effects.snapshot_requests.append(SaveSnapshot(self._group, self._saving, machine.freeze()))
+            machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
+        effects.snapshot_requests.append(SaveSnapshot(self._group, self.saving, machine.freeze()))
 
     def on_saved(self, event: SnapshotSaved) -> bool:
         """Use the snapshot that the host has written, and forget the log before it except for a tail for followers.
 
         Returns False if a later snapshot came from a leader meanwhile. That one stays the newest.
         """
-        assert self._saving == event.meta, f"snapshot {event.meta.id} saved, {self._saving} was asked for"
-        self._saving = None
+        assert self.saving == event.meta, f"snapshot {event.meta.id} saved, {self.saving} was asked for"
+        self.saving = None
         if self.newest is not None and self.newest.index >= event.meta.index:
             return False
         self._adopt(event.meta, event.size_bytes)
@@ -74,7 +74,7 @@ class Snapshots:
 
     def on_failed(self) -> None:
         """Forget a snapshot that the host could not write. The next is due when as much has been applied again."""
-        self._saving = None
+        self.saving = None
         self.applied_commands = self.applied_bytes = 0
 
     def on_installed(self, meta: SnapshotMeta, size_bytes: int) -> None:

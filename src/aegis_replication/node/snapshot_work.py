@@ -32,7 +32,7 @@ Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
-_DISK_THREADS: Final = 4  # for a shard that is saved, two that arrive, and the catalog
+_DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
 _DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
 
 
@@ -82,7 +82,7 @@ class SnapshotWork:
 
     def _begin_to_save(self, request: SaveSnapshot) -> None:
         """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
-        save = self._save if request.group == CATALOG_GROUP else self._save_in_turn
+        save = self._save if request.is_urgent or request.group == CATALOG_GROUP else self._save_in_turn
         self._start(request.group, save(request))
 
     async def _save_in_turn(self, request: SaveSnapshot) -> None:

@@ -28,7 +28,17 @@ _SPLITS: Final = "the shard is splitting: send again"
 class ShardReplica(Replica):
     """A Replica whose keys are a range of tokens. It may split, and may begin with keys that another one split off."""
 
-    __slots__ = ("_generation", "_inherited", "_is_new", "_saved", "_split_off", "_splitter", "has_split", "state")
+    __slots__ = (
+        "_generation",
+        "_inherited",
+        "_is_new",
+        "_released_at",
+        "_saved",
+        "_split_off",
+        "_splitter",
+        "has_split",
+        "state",
+    )
 
     def __init__(self, saved: SavedCatalog, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -40,6 +50,7 @@ class ShardReplica(Replica):
         # The keys that the host is writing as this shard's first snapshot, and whether they are being loaded.
         self._inherited: SplitOff | None = None
         self._is_new = False
+        self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
 
     @property
@@ -76,9 +87,10 @@ class ShardReplica(Replica):
         caller, shard = (event.connection, event.number), self._placement.shard
         generation = int.from_bytes(event.body[: wire.GENERATION.size], "little")
         body = event.body[wire.GENERATION.size :]
-        if generation == self._generation >= shard.generation:
+        newest = max(self._generation, shard.generation)  # the state or the catalog may lag
+        if generation == self._generation == newest:
             self.on_request(Requested(*caller, event.kind, event.group, body), effects)
-        elif not 0 < generation < max(self._generation, shard.generation):
+        elif not 0 < generation < newest:
             effects.replies.append(reply_error(caller, wire.MOVED, [shard]))
         elif event.kind != wire.COMMAND:
             effects.replies.append(reply_error(caller, *WAS_SPLIT))
@@ -144,16 +156,25 @@ class ShardReplica(Replica):
         """Change the state, and look for a split before any request is served."""
         super()._advance_machine(effects)
         self._note_split(effects)
+        if self._released_at and not self.snapshots.is_saving and not self.commands.unapplied:
+            self._drop_released(effects)
+
+    def _drop_released(self, effects: Effects) -> None:
+        """Take a snapshot, so that the released keys leave the disk; none if the newest one lacks them already."""
+        newest = self.snapshots.newest
+        if newest is None or newest.index < self._released_at:
+            self.snapshot_flow.save(effects)
+        self._released_at = 0
 
     def _note_split(self, effects: Effects) -> None:
-        """After a split, send all waiting requests back. After a release, make the snapshot smaller too."""
+        """After a split, send all waiting requests back. After a release, note its entry."""
         state = self.state
         if state.generation != self._generation:
             self._generation, self._splitter, self.has_split = state.generation, None, True
             self._send_back_commands(effects)
             self._send_back_reads(effects)
         if state.split_off is None and self._split_off is not None:
-            self.snapshot_flow.save(effects)
+            self._released_at = self.applied
         self._split_off = state.split_off
 
     def _send_back_commands(self, effects: Effects) -> None:
@@ -175,8 +196,8 @@ class ShardReplica(Replica):
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
             self._inherited = split_off
-            meta = first_snapshot(self._placement)
-            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, split_off.first_snapshot()))
+            meta = self.snapshots.saving = first_snapshot(self._placement)
+            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, split_off.first_snapshot(), is_urgent=True))
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message on. No snapshot is taken from a leader while the first one is being written."""
@@ -188,7 +209,9 @@ class ShardReplica(Replica):
         if self._inherited is None:
             super().on_snapshot_saved(event, effects)
             return
-        pieces, self._inherited, self._is_new = self._inherited.first_snapshot(), None, True
+        pieces = self._inherited.first_snapshot()
+        self._inherited = self.snapshots.saving = None
+        self._is_new = True
         source, meta, size_bytes = self.raft.leader or self.node, event.meta, event.size_bytes
         stored = ChunkStored(self.group, source, meta.id, size_bytes, True, meta, pieces, size_bytes)
         self.snapshot_flow.on_chunk_stored(stored, effects)

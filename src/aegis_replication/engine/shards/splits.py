@@ -16,7 +16,7 @@ from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, Spli
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
 
 SPLITS_AT_ONCE: Final = 2
-"""How many shards split for their size at the same time. A node writes their snapshots one after the other."""
+"""How many shards split for their size at the same time."""
 
 
 def note_splits(catalog: Catalog, survey: Survey) -> Catalog:
