@@ -121,13 +121,15 @@ class DistributedTransaction:
         raise InvalidArgument(f"{operation!r} is no operation: give a Read, Write, Delete or CompareAndSwap")
 
     async def _require_shard(self, shard: int, key: bytes | str) -> None:
-        """Raise InvalidArgument unless `key` belongs to `shard`."""
+        """Raise InvalidArgument unless `key` belongs to `shard`, or may have belonged to it before a split."""
         owner = await self._db.shard_of(key)
         if shard == owner and not isinstance(shard, bool):
             return
         if owner == DATA_GROUP:
             raise InvalidArgument(f"shard {shard!r} isn't here: this cluster keeps all keys in shard {DATA_GROUP}")
-        raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: ask db.shard_of(key)")
+        shards = await self._db.shard_map()
+        if shards is None or not shards.may_descend_from(owner, shard):
+            raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: ask db.shard_of(key)")
 
     async def commit(self) -> None:
         """Commit, as TransactionCoordinator.commit does."""

@@ -7,10 +7,11 @@ import engine_clients
 import pytest
 
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import ChangeRefused, InvalidCommand, Settled, Unavailable
+from aegis_replication.errors import ChangeRefused, InvalidArgument, InvalidCommand, Settled, Unavailable
 from aegis_replication.management import SplitShard
 from aegis_replication.state_machine.commands import Batch, DeleteRange, Increment
 from aegis_replication.state_machine.two_phase import Commit
+from aegis_replication.transaction import DistributedTransaction, Read, Write
 
 story = partial(engine_clients.story, strategy="range", auto_rebalance=False)
 
@@ -154,6 +155,21 @@ async def test_a_transaction_that_read_before_a_split_commits_after_it(cluster, 
         cluster.split(b"m")
 
     assert await held(db) == {"a": 2, "z": 2}
+
+
+@story
+async def test_a_transaction_goes_on_with_the_shard_that_it_looked_up_before_a_split(cluster, db):
+    tx = DistributedTransaction(db, db.transaction())
+    shard = await db.shard_of("z")
+    cluster.split(b"m")
+
+    await tx.execute_on_shard(shard, Read("z"))
+    await tx.execute_on_shard(shard, Write("z", "1"))
+
+    with pytest.raises(InvalidArgument, match="is in shard 2, not 3"):
+        await tx.execute_on_shard(3, Read("a"))
+    await tx.commit()
+    assert await held(db) == {"z": 1}
 
 
 @story

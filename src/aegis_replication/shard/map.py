@@ -100,6 +100,13 @@ class ShardMap:
         after = len(self.shards) if earlier.end is None else bisect_left(self._starts, earlier.end)
         return self.shards[bisect_left(self._starts, earlier.start) : after]
 
+    def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
+        """Whether one split or more can have made `shard` out of `ancestor`."""
+        new = self[shard]
+        return new.generation > 1 and any(
+            old.id == ancestor and old.generation > 1 and old.id < new.id and old.start < new.start for old in self
+        )
+
     def shards_for_range(self, start: str | bytes = b"", end: str | bytes | None = None) -> tuple[Shard, ...]:
         """Return the shards that may hold keys from `start` up to, not including, `end`, in the order of their tokens.
 
