@@ -64,7 +64,8 @@ def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[
 @contextmanager
 def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> Iterator[LocalProcesses]:
     """Start the nodes of `bench`, yield them when all groups have their leaders, and remove them afterwards."""
-    sharding = local_sharding(bench.shards, bench.local)
+    if sharding := local_sharding(bench.shards, bench.local):
+        sharding = msgspec.structs.replace(sharding, split_bytes=0)  # the figures are of this number of shards
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
         LocalProcesses(

@@ -274,6 +274,8 @@ class Load:
             client.oldest += 1
 
     def _note_error(self, status: int, body: bytes) -> None:
+        if status == wire.OUTDATED:
+            raise SystemExit("a shard has split, which this load can't follow: run it again, or with --api")
         if not self.result.errors:
             self.result.first_error = f"status {status}: {msgspec.msgpack.decode(body)}"
         self.result.errors += 1

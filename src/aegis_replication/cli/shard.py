@@ -5,6 +5,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
+from math import ceil
 from typing import Literal, TypeVar
 
 import msgspec
@@ -22,6 +23,7 @@ from aegis_replication.cluster.shards import generation_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.ids import node_id
 from aegis_replication.management import Describe, MoveReplica, Rebalance, SetPolicy, SplitShard
+from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.shard.map import ShardMap
 
 app = App(
@@ -184,10 +186,14 @@ def _milliseconds(text: str) -> int:
 
 def _size_bytes(text: str) -> int:
     """Return the size of --split-bytes."""
-    match = re.fullmatch(r"(\d{1,13}) *([a-z]*)", text.strip().lower())
-    if match is None or match[2] not in _UNIT_BYTES:
-        raise InvalidArgument(f"--split-bytes {text}: give a size such as 64MiB or 1GB, or 0 for no splits by size")
-    return int(match[1]) * _UNIT_BYTES[match[2]]
+    match = re.fullmatch(r"(\d{1,13}(?:\.\d+)?) *([a-z]*)", text.strip().lower())
+    if (
+        match is None
+        or match[2] not in _UNIT_BYTES
+        or (size := float(match[1]) * _UNIT_BYTES[match[2]]) > SPLIT_BYTES_MAX
+    ):
+        raise InvalidArgument(f"--split-bytes {text}: give a size such as 64MiB, at most 1024GiB, or 0 for no splits")
+    return ceil(size)
 
 
 async def _shard_map(db: Client) -> ShardMap:

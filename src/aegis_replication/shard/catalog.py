@@ -19,7 +19,7 @@ SPLIT_BYTES_MAX = 2**40
 """The bounds of `Sharding.split_bytes`, unless it is 0."""
 
 FIRST_ENTRY = EntryId(1, 1)
-"""The entry that the first snapshot of a shard stands for that was split off."""
+"""The position of a split-off shard's first snapshot."""
 
 
 class Sharding(msgspec.Struct, frozen=True, gc=False):

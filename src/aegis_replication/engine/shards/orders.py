@@ -45,7 +45,8 @@ def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
 def _placement(shard: GroupId, catalog: Catalog) -> Placement:
     """Return the placement of `shard`. Raises InvalidArgument if there is no such shard."""
     if shard not in catalog.placements:
-        known = f"{min(catalog.placements)} to {max(catalog.placements)}"
+        first, last = min(catalog.placements), max(catalog.placements)
+        known = f"{first} to {last}" if first < last else f"only shard {first}"
         raise InvalidArgument(f"there is no shard {shard}: this cluster has {known} (aegis shard map)")
     return catalog.placements[shard]
 
