@@ -11,7 +11,7 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 from fuzz_inputs import encode, samples_of
-from fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_records
+from fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_export, take_records
 
 from aegis_replication import access, admin, management, wire
 from aegis_replication.client.calls import final_error, named_leader, reply_text
@@ -309,6 +309,7 @@ DECODERS = {
         (InvalidArgument, IncompatibleVersion),
     ),
     "object-call": Decoder(call_object, OBJECT_CALLS, (InvalidArgument, IncompatibleVersion, ContextNotSeen)),
+    "object-export": Decoder(take_export, record_samples()[1::2], (InvalidArgument, IncompatibleVersion)),
     "object-record": Decoder(
         take_records,
         record_samples(),

@@ -1,9 +1,12 @@
 """The decoders of objects, with their samples."""
 
+from zlib import crc32
+
 import msgspec
 from object_samples import CALLS
 
 from aegis_replication.objects import methods
+from aegis_replication.objects.export import MAGIC, decode_export
 from aegis_replication.objects.records import Run, decode_records, read_copy
 from aegis_replication.objects.store import ObjectLimits, ObjectStore
 from aegis_replication.state_machine.base import finish
@@ -38,6 +41,13 @@ def take_records(data: bytes) -> None:
                 store.learn(record.actor, number, change)
         else:
             finish(store.merge_copy(*finish(read_copy([record]))))
+
+
+def take_export(data: bytes) -> None:
+    """Merge an export with these pieces and a right checksum."""
+    content = MAGIC + b"\x01" + data
+    pieces = decode_export(content + crc32(content).to_bytes(4, "little"))
+    finish(ObjectStore("here", ObjectLimits()).merge_copy(*finish(read_copy(pieces))))
 
 
 def record_samples() -> list[bytes]:

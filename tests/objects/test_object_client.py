@@ -28,6 +28,7 @@ async def test_every_type_but_the_bounded_counter_does_what_it_does_alone(lab, d
             await getattr(db.crdt(name, kind), method)(*args)
 
         assert await db.crdt(name, kind, node="c").value() == alone.value(), name
+        assert await db.crdt(name, kind, node="c").digest() == await db.crdt(name, kind).digest(), name
 
 
 @story()
@@ -301,3 +302,14 @@ async def test_no_call_orders_a_merged_text_in_one_step(lab, db):
             await call()
 
     assert await here.value() == "x" * 199 + "yyyy"
+
+
+@story(nodes=1)
+async def test_a_read_whose_answer_always_takes_long_gets_it(lab, db):
+    def delay(source, target, packet):
+        lab.clock.after(2_000.0, lab._deliver, source, target, packet)
+        return True
+
+    lab.drops = delay
+
+    assert await db.crdt(*COUNTER).value(timeout=20.0) == 0

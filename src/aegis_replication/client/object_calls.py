@@ -81,7 +81,18 @@ class ObjectCalls:
 
     async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
         """Return the answer to a request that may be repeated anywhere."""
-        return await self._at_some_node(what, node, deadline, partial(self._ask, what, request, deadline))
+        patience = ANSWER_SECONDS
+
+        async def attempt(link: Link) -> Answer:
+            """Ask once. After a timeout the next attempt waits longer: the work may take long on every node."""
+            nonlocal patience
+            try:
+                return await self._ask(what, request, deadline, link, patience)
+            except DeadlineExceeded:
+                patience *= 2
+                raise
+
+        return await self._at_some_node(what, node, deadline, attempt)
 
     async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
         """Have the update `make(session, sequence, floor)` carried out once. Raises OutcomeUnknown if its node dies."""
@@ -176,15 +187,17 @@ class ObjectCalls:
 
     # --- at one node ---
 
-    async def _ask(self, what: str, request: Changing | Reading, deadline: float, link: Link) -> Answer:
+    async def _ask(
+        self, what: str, request: Changing | Reading, deadline: float, link: Link, patience: float = ANSWER_SECONDS
+    ) -> Answer:
         """Send a request once, and return its answer. Raises Declined, Unavailable, or the node's error."""
         exchange = self._exchange
         kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
-        seconds = _left(deadline, ANSWER_SECONDS)
+        seconds = _left(deadline, patience)
         if isinstance(request, Wait):  # the node has to answer well before the deadline
             waited = _left(deadline, 2 * request.wait_ms / 1000.0) / 2
             request = msgspec.structs.replace(request, wait_ms=int(1000.0 * waited))
-            seconds = _left(deadline, waited + ANSWER_SECONDS)
+            seconds = _left(deadline, waited + patience)
         call = exchange.new_call(None, kind, what, msgspec.msgpack.encode(request), seconds, is_internal=True)
         try:
             exchange.send(call, link, OWN_GROUP)

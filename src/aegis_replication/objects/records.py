@@ -8,7 +8,6 @@ import msgspec
 from xxhash import xxh3_128_intdigest
 
 from aegis_replication.crdt import Delta, kernel
-from aegis_replication.crdt.delta import NOTHING
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 from aegis_replication.objects.marks import Marks, Number
 from aegis_replication.objects.methods import type_of
@@ -17,6 +16,7 @@ Work: TypeAlias = Iterator[int]
 """Long work in steps. Each yields its cost, of which a small update has 1."""
 
 BYTES_PER_COST: Final = 256
+_DIGESTED_PER_COST: Final = 16
 _SLICE_ENTRIES: Final = 1000
 _SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single entry
 
@@ -112,8 +112,10 @@ def _unite(store: kernel.Store, other: kernel.Store) -> None:
 def digest_of(state: Delta) -> Generator[int, None, bytes]:
     """Return 16 bytes that are the same for equal states. `Delta.digest` would sort all entries in one step."""
     total = xxh3_128_intdigest(Delta(state.kind, {}, state.context).to_bytes())
-    for entry, _, _ in kernel.parts(state.kind, state.store):
-        total ^= xxh3_128_intdigest(Delta(state.kind, entry, NOTHING).to_bytes())
+    entries = kernel.parts(state.kind, state.store)
+    while some := [*islice(entries, _DIGESTED_PER_COST)]:
+        for entry, _, _ in some:
+            total ^= xxh3_128_intdigest(msgspec.msgpack.encode(entry))
         yield 1
     return total.to_bytes(16)
 
