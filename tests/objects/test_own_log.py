@@ -1,10 +1,14 @@
 """Objects on one node's disk."""
 
+import msgspec
 import pytest
 from object_lab import Lab
 
 from aegis_replication import wire
+from aegis_replication.crdt import ORSet
+from aegis_replication.engine.events import Received
 from aegis_replication.ids import OWN_GROUP
+from aegis_replication.objects.records import Run, encode_change
 from aegis_replication.simulation.checkers.objects import COUNTER, SET
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS, DiskSpeed
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
@@ -141,3 +145,15 @@ def test_a_damaged_entry_behind_a_snapshot_does_not_keep_the_log_from_being_recy
 
     assert lab.values(SET) == [{"needle", *range(20)}]
     assert not lab.hosts["a"].storage._wal.live.of(OWN_GROUP).damaged
+
+
+def test_a_turn_merges_at_most_one_large_change():
+    lab, there = Lab(2), ORSet("there")
+    changes = [encode_change("set", there.add(letter * 100_000)) for letter in "xy"]
+    engine = lab.hosts["a"].engine
+    engine.handle(Received("b", OWN_GROUP, wire.Gossip(msgspec.msgpack.encode(Run("there", 1, changes)))))
+
+    for _ in range(4):
+        engine.take_effects()
+
+    assert (engine.objects.store.seen, engine.has_more) == ({"there": 1}, True)

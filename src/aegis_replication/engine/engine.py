@@ -312,6 +312,8 @@ class ReplicationEngine:
     def _on_ticked(self, event: Ticked) -> None:
         """Tell the time to the home replica, and to the others that are due or have more to do."""
         self.now_ms = event.now_ms
+        if self.objects is not None:
+            self.objects.begin_turn()
         if leapt := self._wall_clock.tick(event.now_ms, event.wall_ms):
             self._effects.news.append(leapt)
         home, dirty, now_ms = self.home, self._dirty, event.now_ms

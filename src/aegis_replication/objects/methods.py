@@ -44,6 +44,9 @@ QUERIES: Final = {
 }
 """The methods and properties that read, where a type has them: as clients call them, and as the types do."""
 
+LOOKUPS: Final = ("get", "contains", "is_removed")
+"""The reads that look at one element or key."""
+
 COUNTING: Final = ("increment", "decrement")
 """The changes whose effect doesn't depend on what the node has seen."""
 

@@ -121,7 +121,6 @@ class Clients:
                     outcome = yield from self._update_once(request)
                 case Query():
                     outcome = wire.OK, (yield from self._query(request))
-                    cost += self._store.find(request.name, request.kind).walking_cost
                 case Wait():
                     self._check_wait(request)
                     self._waits.add(caller, request, self._home.now_ms)
@@ -209,6 +208,8 @@ class Clients:
             return Answer((yield from digest_of(stored.replica.delta())), stored.marks)
         yield from methods.prepare(stored.replica, call)
         result = msgspec.msgpack.encode(pack(methods.query(stored.replica, call)))
+        if call.method not in methods.LOOKUPS or query.kind == "ORMap":
+            yield stored.walking_cost
         if len(result) > _RESULT_BYTES_MAX:
             raise LimitExceeded(f"the value of object {query.name!r}", len(result), _RESULT_BYTES_MAX)
         return Answer(msgspec.Raw(result), stored.marks)

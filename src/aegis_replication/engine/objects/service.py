@@ -22,6 +22,7 @@ from aegis_replication.objects.records import Work
 from aegis_replication.objects.store import ObjectLimits, ObjectStore
 
 _JOB_BYTES: Final = 512  # what a queued request or message counts for, beside its body
+_LONG_STEP_COST: Final = 256  # no further step follows such a one in the same turn
 _WARNING_PAUSE_MS: Final = 60_000.0
 
 
@@ -39,6 +40,7 @@ class ObjectService:
 
     __slots__ = (
         "_clients",
+        "_has_used_turn",
         "_home",
         "_is_stirred",
         "_jobs",
@@ -65,6 +67,7 @@ class ObjectService:
         self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
         self._queued_bytes = 0
         self._is_stirred = False  # whether an event has come since the last `collect`
+        self._has_used_turn = False
         self.is_loading = False
         self.warning = ""  # the last one
         self._warnings: list[RoleChanged] = []  # for the node's log
@@ -101,6 +104,10 @@ class ObjectService:
             case SnapshotFailed():
                 self.log.on_saved(None)
 
+    def begin_turn(self) -> None:
+        """Note that Raft has had its turn, so that work may go on after a long step."""
+        self._has_used_turn = False
+
     def _queue(self, job: Work, body: bytes) -> bool:
         """Queue the job for a request or message, unless too many wait; return whether it was queued."""
         if self._queued_bytes >= self.store.limits.queued_bytes:
@@ -132,7 +139,7 @@ class ObjectService:
         self._is_stirred = False
         connected = self._connected()
         self._clients.transfers.forget_idle(home.now_ms)
-        if self.log.has_room:
+        if self.log.has_room and not self._has_used_turn:
             self._work()
         if self._may_speak:
             has_news = self.gossip.has_news
@@ -158,6 +165,7 @@ class ObjectService:
             for cost in self._jobs[0][0]:
                 left -= cost
                 if left <= 0:
+                    self._has_used_turn = cost >= _LONG_STEP_COST
                     return
             left -= 1
             self._queued_bytes -= self._jobs.popleft()[1]
