@@ -139,7 +139,7 @@ def test_a_leader_that_is_gone_before_the_watch_sees_it_is_waited_for_again():
 
 async def test_the_playground_counts_the_writes_that_its_probe_misses(monkeypatch):
     database = AsyncMock(**{"get.return_value": None, "increment.side_effect": [1, 2, 1, EOFError]})
-    monkeypatch.setattr(playground, "connect", lambda _: nullcontext(database))
+    monkeypatch.setattr(playground, "connect", lambda _, tls: nullcontext(database))
     demo = playground.Playground(Mock(), print, print)
 
     with pytest.raises(EOFError):
