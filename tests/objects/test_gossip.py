@@ -5,7 +5,7 @@ import pytest
 from object_lab import Lab
 
 from aegis_replication import wire
-from aegis_replication.engine.objects.gossip import Found, decode_gossip
+from aegis_replication.engine.objects.gossip import Found, Wanted, decode_gossip
 from aegis_replication.ids import OWN_GROUP
 from aegis_replication.objects.records import Run
 from aegis_replication.simulation import run
@@ -83,6 +83,24 @@ def test_half_a_copy_is_asked_for_again(victim):
     lab.restart("b")
 
     assert len(lab.objects("b").store.objects) == 12
+
+
+def test_pieces_of_two_copies_are_not_joined():
+    lab = Lab(2, history_bytes=0, message_bytes=100)
+    lab.isolate("b")
+    for number in range(12):
+        lab.do("a", (f"set {number}", "ORSet"), "add", number)
+    lab.heal()
+    sender, receiver = lab.objects("a").gossip, lab.objects("b").gossip
+    lab.wait_until(lambda: receiver._fetch and receiver._fetch.pieces, "first piece")
+    lab.cut("b", "a")
+    lab.do("a", ("later", "ORSet"), "add", 1)
+
+    sender._begin_copy(sender.peers["b"], Wanted(receiver._fetch.number, {}, 0))  # as when it comes after a restart
+    lab.heal()
+    lab.converge()
+
+    assert len(lab.objects("b").store.objects) == 13
 
 
 def test_a_copy_is_of_one_moment():

@@ -48,6 +48,7 @@ class Found(msgspec.Struct, array_like=True, tag=5):
     fetch: Number
     runs: list[Run] = []
     piece: Piece | None = None
+    copy: Number = 0  # the number of the piece's copy
 
 
 decode_gossip: Final = msgspec.msgpack.Decoder(Run | Seen | Wanted | Found).decode
@@ -57,6 +58,7 @@ class _Copy(msgspec.Struct):
     """A copy that a peer is fetching."""
 
     fetch: int
+    number: int  # drawn at random
     piece: Piece  # sent last
     rest: Iterator[Piece]
     asked_ms: float
@@ -81,6 +83,11 @@ class _Fetch(msgspec.Struct):
     due_ms: float = 0.0  # when Wanted is sent, or sent again
     tries: int = 0
     pieces: list[Piece] = []
+    copy: int = 0  # the number of the copy that `pieces` belong to
+
+    def is_other_copy(self, found: Found) -> bool:
+        """Return whether the peer has begun a second copy for this fetch, as after a restart. Pieces must not mix."""
+        return bool(self.pieces) and found.copy != self.copy
 
 
 class Gossip:
@@ -212,7 +219,7 @@ class Gossip:
             copy.asked_ms = peer.heard_ms
             if wanted.position == copy.piece.position + 1:
                 copy.piece = next(copy.rest, copy.piece)
-            return Found(wanted.fetch, piece=copy.piece)
+            return Found(wanted.fetch, piece=copy.piece, copy=copy.number)
         if wanted.position:
             return Found(wanted.fetch)
         lacked = {actor: had + 1 for actor, last in store.seen.items() if (had := wanted.seen.get(actor, 0)) < last}
@@ -241,8 +248,8 @@ class Gossip:
     def _begin_copy(self, peer: Peer, wanted: Wanted) -> Found:
         """Begin a copy for a peer, and return the answer with its first piece."""
         pieces = self._store.freeze(wanted.seen)
-        peer.copy = _Copy(wanted.fetch, next(pieces), pieces, peer.heard_ms)
-        return Found(wanted.fetch, piece=peer.copy.piece)
+        peer.copy = _Copy(wanted.fetch, self._random.getrandbits(60), next(pieces), pieces, peer.heard_ms)
+        return Found(wanted.fetch, piece=peer.copy.piece, copy=peer.copy.number)
 
     def _on_found(self, source: NodeId, peer: Peer, found: Found) -> Work:
         """Take the answer to a Wanted. The pieces of a copy are put aside until the last one has come."""
@@ -252,6 +259,10 @@ class Gossip:
         if piece is not None:
             if fetch is None or piece.position != len(fetch.pieces):
                 return
+            if fetch.is_other_copy(found):
+                self._fetch = None
+                return
+            fetch.copy = found.copy
             fetch.pieces.append(piece)
             if piece.seen is None:
                 fetch.due_ms, fetch.tries = 0.0, 0

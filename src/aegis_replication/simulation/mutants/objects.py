@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.objects.clients import Clients
-from aegis_replication.engine.objects.gossip import Gossip
+from aegis_replication.engine.objects.gossip import Gossip, _Fetch
 from aegis_replication.engine.objects.own_log import OwnLog
 from aegis_replication.engine.objects.service import ObjectService
 from aegis_replication.engine.objects.waits import Waits
@@ -98,6 +98,7 @@ OBJECTS = (
     _mutant(
         "half_copy_counts", "a copy counts only with all its pieces", around(Gossip, "_take_copy", _take_last_piece)
     ),
+    _mutant("copies_mixed", "all pieces are of one copy", instead(_Fetch, "is_other_copy", lambda fetch, found: False)),
     _mutant("copy_not_frozen", "a copy of objects is of one moment", instead(_Frozen, "keep", lambda frozen, id: None)),
     _mutant(
         "update_counted_again",
