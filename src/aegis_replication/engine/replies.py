@@ -26,7 +26,7 @@ def reply_error(caller: Caller, status: int, detail: Any) -> Reply:
 
 
 reply_with = reply_error
-"""The same function, for callers whose status may be OK."""
+"""Another name of `reply_error`, for callers whose status may be OK."""
 
 
 def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:

@@ -28,7 +28,7 @@ Paths: TypeAlias = Sequence[str | os.PathLike[str]]
 
 
 class ShardRecovery(msgspec.Struct, frozen=True):
-    """What a recovery does or would do. Its field names are API: `aegis cluster recover --unsafe -o json`."""
+    """The plan or result of a recovery. Its field names are API: `aegis cluster recover --unsafe -o json`."""
 
     cluster: str
     nodes: tuple[NodeId, ...]  # the survivors

@@ -1,4 +1,4 @@
-"""What the surviving directories of a sharded cluster hold of each group, and which copy is the best."""
+"""Find the copies of each group in the surviving directories of a sharded cluster, and choose the best."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
@@ -19,7 +19,7 @@ from aegis_replication.storage.inspection import Inspection
 
 
 class GroupSurvival(msgspec.Struct, frozen=True):
-    """What is left of one group. Its field names are API: `aegis cluster recover -o json`."""
+    """The remains of one group. Its field names are API: `aegis cluster recover -o json`."""
 
     group: GroupId
     # "complete": a majority of its voters survives; "unsure": writes may be lost; "missing": no survivor holds it.

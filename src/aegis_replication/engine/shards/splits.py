@@ -1,4 +1,4 @@
-"""What the manager decides about splits, as pure functions from one catalog to the next.
+"""The manager's decisions about splits, as pure functions from one catalog to the next.
 
 An order to split binds nobody. The shard's own log decides, and the catalog notes each split that a replica reports.
 """

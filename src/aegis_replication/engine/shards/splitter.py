@@ -1,4 +1,4 @@
-"""What the leader of a shard does about splits: it weighs the shard, splits it on order, and releases the part."""
+"""A shard leader's steps in a split: it weighs the shard, splits it on order, and releases the part."""
 
 from typing import Final
 
