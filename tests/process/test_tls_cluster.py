@@ -132,6 +132,7 @@ def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
     until(lambda: refusals() > before)
 
 
+@pytest.mark.tcp_only  # it records raw packets, which a gRPC port for clients refuses
 def test_bad_clients_and_a_recorded_conversation_change_nothing(alone):
     cluster, node, certs = alone
     bad = {
