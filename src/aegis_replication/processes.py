@@ -3,6 +3,7 @@
 All calls block: use them in scripts, not on an event loop.
 """
 
+import atexit
 import contextlib
 import functools
 import os
@@ -234,6 +235,13 @@ def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
             f"--shards {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
         )
     return Sharding(shard_count=shards, replication_factor=min(nodes, Sharding().replication_factor))
+
+
+@atexit.register
+def _release_ports() -> None:
+    """Close the sockets that reserve the ports of `free_ports`."""
+    while _reserved:
+        _reserved.pop().close()
 
 
 def free_ports(count: int) -> list[int]:
