@@ -22,7 +22,7 @@ FORMAT_OBJECTS = 4  # from the node's first object on: adds its own group, and `
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Whose data directory this is. Only the recovery from a lost majority and the first object change it."""
+    """The owner and format of a data directory. Only recovery from a lost majority and the first object change it."""
 
     cluster: str
     node: NodeId

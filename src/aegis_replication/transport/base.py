@@ -1,4 +1,4 @@
-"""What a node needs of its network: the contracts that the transports in memory, over TCP and over gRPC keep."""
+"""The contracts between a node and its transports: in memory, over TCP and over gRPC."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
