@@ -86,7 +86,7 @@ class Connection:
             if is_grpc:
                 certified = certified_of(self._stream.transport)
             elif credentials:
-                self.socket, certified = wrap_blocking(self.socket, credentials)
+                self.socket, certified = wrap_blocking(self.socket, credentials, host.strip("[]"))
             self.socket.sendall(wire.encode_hello(hello))
             try:
                 packet = self._read_packet()

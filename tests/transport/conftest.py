@@ -4,7 +4,6 @@ import asyncio
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -13,12 +12,12 @@ from free_ports import NOBODY
 
 from aegis_replication.assembly import port_makers
 from aegis_replication.ids import NodeId
+from aegis_replication.transport.dialing import connect_by
 from aegis_replication.transport.handshake import take_hello
-from aegis_replication.transport.kinds import TransportKind, connect_by, wait_streams_closed
+from aegis_replication.transport.kinds import TransportKind, wait_streams_closed
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
-from aegis_replication.transport.tls_layer import open_connection
 from aegis_replication.wire import Hello, Limits, Request, encode_hello
 
 HUNG_SECONDS = 60.0  # says "hung", measures nothing
@@ -88,12 +87,9 @@ class Stranger:
 
     @classmethod
     async def connect(cls, address: str, kind: TransportKind = "tcp") -> "Stranger":
-        host, _, port = address.rpartition(":")
         made: list[Stranger] = []
         protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader(), lambda *ends: made.append(cls(*ends)))
-        await connect_by(
-            kind, partial(open_connection, host=host, port=int(port), credentials=None), lambda: protocol, address
-        )
+        await connect_by(kind, lambda: protocol, address, address.rpartition(":")[0], None)
         return made[0]
 
     async def send(self, data: bytes) -> None:

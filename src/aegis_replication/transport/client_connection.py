@@ -6,14 +6,14 @@ from functools import partial
 from typing import Final, Protocol
 
 from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.transport.dialing import dial, no_answer
+from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.keepalive import WatchedProtocol
-from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind, connect_by
+from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.reporting import LOG
 from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
 from aegis_replication.transport.tls import Credentials, node_mismatch
-from aegis_replication.transport.tls_layer import certified_of, open_connection
+from aegis_replication.transport.tls_layer import certified_of
 from aegis_replication.wire import (
     LENGTH,
     PING,
@@ -71,15 +71,11 @@ async def connect_tcp(
     this client or shows a bad certificate, and ProtocolError when something else than a node answers.
     """
 
-    async def connect(host: str, port: int) -> TcpClientConnection:
+    async def connect(host: str, _port: int) -> TcpClientConnection:
         """Connect to one IP address of the node, and shake hands."""
         try:
-            protocol = await connect_by(
-                kind,
-                partial(open_connection, host=host, port=port, credentials=credentials),
-                partial(TcpClientConnection, address, hello, on_replies, on_lost),
-                address,
-            )
+            factory = partial(TcpClientConnection, address, hello, on_replies, on_lost)
+            protocol = await connect_by(kind, factory, address, host, credentials)
         except (Refused, OnlyTcp) as error:
             raise Refused(f"{address}: {error}") from None
         try:

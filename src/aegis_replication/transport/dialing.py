@@ -2,11 +2,16 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from aegis_replication.errors import Retryable
+from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import parse_address
+from aegis_replication.transport.kinds import OnlyTcp, P, TransportKind
 from aegis_replication.transport.names import NAMES
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import open_connection
 
 NEXT_SECONDS: Final = 0.25  # without an answer from one address, the next one is tried as well (RFC 8305 §5)
 
@@ -32,6 +37,31 @@ async def dial(text: str, connect: Connect[T], *, what: str, last: Sequence[str]
     host, port = parse_address(text, what=what)
     found = sorted(await NAMES.find(host), key=lambda address: last.index(address) if address in last else -1)
     return await first_connected(found, port, connect)
+
+
+async def connect_by(
+    kind: TransportKind,
+    factory: Callable[[], P],
+    address: str,
+    ip: str,
+    credentials: Credentials | None,
+    node: NodeId = "",
+) -> P:
+    """Connect to `ip`, one IP address of `address`, by TCP or gRPC, and return the protocol that `factory` makes.
+
+    If `node` is given, the certificate must name that node. Raises OSError, Refused, and OnlyTcp for the `kind` "grpc".
+    """
+    host, port = parse_address(address, what="address")
+    connect = partial(open_connection, host=ip, port=port, credentials=credentials, node=node, server_name=host)
+    if kind != "tcp":
+        from aegis_replication.transport.grpc.dialing import open_stream
+
+        try:
+            return await open_stream(connect, factory, address)
+        except OnlyTcp:
+            if kind == "grpc":
+                raise
+    return await connect(factory)
 
 
 def no_answer(text: str, seconds: float) -> str:

@@ -95,23 +95,6 @@ def without_scheme(addresses: str) -> str:
     return addresses.rpartition("://")[2]
 
 
-async def connect_by(kind: TransportKind, connect: Connect, factory: Callable[[], P], address: str) -> P:
-    """Return a protocol of `factory` on a connection that `connect` makes to `address`, or on a gRPC stream in it.
-
-    Raises OSError, and OnlyTcp for the `kind` "grpc".
-    """
-    if kind != "tcp":
-        from aegis_replication.transport.grpc.dialing import open_stream
-
-        try:
-            return await open_stream(connect, factory, address)
-        except OnlyTcp:
-            if kind == "grpc":
-                raise
-    protocol: P = await connect(factory)
-    return protocol
-
-
 async def wait_streams_closed() -> None:
     """Wait until gRPC has let go of the streams that were closed on this event loop, so that the loop may end."""
     if tasks := closing_streams.get(asyncio.get_running_loop()):

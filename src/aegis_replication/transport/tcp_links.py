@@ -16,13 +16,12 @@ from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import is_loopback, parse_address
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS, DialedPeer
-from aegis_replication.transport.dialing import dial, no_answer
+from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
-from aegis_replication.transport.kinds import TransportKind, connect_by, is_grpc
+from aegis_replication.transport.kinds import TransportKind, is_grpc
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import socket_error, wait_for_event
 from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.tls_layer import open_connection
 from aegis_replication.transport.whereabouts import Whereabouts
 from aegis_replication.wire import LENGTH, PIECE, PIECE_BYTES, Hello, choose_version
 
@@ -295,10 +294,10 @@ class PeerLink:
         """Connect to `address`, as `_connect_once` does."""
         loop = asyncio.get_running_loop()
 
-        async def connect(host: str, port: int) -> DialedPeer:
+        async def connect(host: str, _port: int) -> DialedPeer:
             """Connect to one IP address of the peer."""
-            below = partial(open_connection, host=host, port=port, credentials=self._credentials, node=self.peer)
-            connection = await connect_by(self._kind, below, partial(DialedPeer, self), address)
+            factory = partial(DialedPeer, self)
+            connection = await connect_by(self._kind, factory, address, host, self._credentials, self.peer)
             connection.host = host
             return connection
 

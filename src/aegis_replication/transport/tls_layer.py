@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 from aegis_replication.errors import Refused
 from aegis_replication.ids import NodeId
+from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, node_mismatch, read_certified, ssl_reason
 
@@ -41,17 +42,25 @@ def is_encrypted(transport: asyncio.BaseTransport) -> bool:
 
 
 async def open_connection(
-    factory: Callable[[], P], host: str, port: int, credentials: Credentials | None, node: NodeId = ""
+    factory: Callable[[], P],
+    host: str,
+    port: int,
+    credentials: Credentials | None,
+    node: NodeId = "",
+    server_name: str = "",
 ) -> P:
     """Connect to `node`, or to any node if it is empty, and return the protocol that `factory` has made.
 
     With `credentials` the protocol is made once the node has proved itself. If they only prefer TLS and the other side
-    speaks none, a plain connection is made; never after a refused certificate. Raises OSError, or Refused.
+    speaks none, a plain connection is made; never after a refused certificate. `server_name` is the host before
+    its lookup, by which proxies route. Raises OSError, or Refused.
     """
     loop = asyncio.get_running_loop()
     if credentials is not None:
         context = credentials.current().dialing
-        transport, layer = await loop.create_connection(lambda: _Dialed(factory, context, node), host, port)
+        transport, layer = await loop.create_connection(
+            lambda: _Dialed(factory, context, node, server_name), host, port
+        )
         try:
             await layer.is_decided.wait()
         except BaseException:
@@ -66,10 +75,12 @@ async def open_connection(
     return (await loop.create_connection(factory, host, port))[1]
 
 
-def wrap_blocking(plain: socket.socket, credentials: Credentials) -> tuple[ssl.SSLSocket, Certified | None]:
+def wrap_blocking(
+    plain: socket.socket, credentials: Credentials, server_name: str = ""
+) -> tuple[ssl.SSLSocket, Certified | None]:
     """Shake hands on a blocking socket to a node; return it encrypted, and who the node is. Raises OSError, Refused."""
     try:
-        wrapped = credentials.current().dialing.wrap_socket(plain)
+        wrapped = credentials.current().dialing.wrap_socket(plain, server_hostname=_sni(server_name))
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
         raise ConnectionError(_NO_TLS) from None
     except ssl.SSLError as error:
@@ -277,13 +288,15 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
 class _Dialed(_Layer):
     """A connection to a node. Its protocol is made, and can send, only when the node's certificate is good."""
 
-    def __init__(self, factory: Callable[[], asyncio.Protocol], context: ssl.SSLContext, node: NodeId) -> None:
+    def __init__(
+        self, factory: Callable[[], asyncio.Protocol], context: ssl.SSLContext, node: NodeId, server_name: str
+    ) -> None:
         super().__init__()
         self.protocol = asyncio.Protocol()
         self.is_decided = asyncio.Event()  # the handshake is over, or the connection is
         self.was_answered = False
         self._factory, self._node = factory, node
-        self._tls = context.wrap_bio(self._incoming, self._outgoing)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=_sni(server_name))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake."""
@@ -406,6 +419,11 @@ class _Accepted(_Layer):
         self._acceptor.forget(self)
         protocol, self.protocol = self.protocol, asyncio.Protocol()
         protocol.connection_lost(error)
+
+
+def _sni(host: str) -> str | None:
+    """Return the server name indication for `host`. RFC 6066 §3 allows neither IP addresses nor a trailing dot."""
+    return None if not host or is_ip_address(host) else host.removesuffix(".")
 
 
 def _read_peer(tls: ssl.SSLObject | ssl.SSLSocket) -> Certified | None:

@@ -2,15 +2,12 @@
 
 import asyncio
 import socket
-from functools import partial
 
 from aegis_replication.errors import Refused
-from aegis_replication.transport.dialing import dial, no_answer
-from aegis_replication.transport.grpc.dialing import open_stream
+from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.grpc.relay import Relay
 from aegis_replication.transport.kinds import OnlyTcp
 from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.tls_layer import open_connection
 
 
 async def open_bridge(address: str, credentials: Credentials | None, timeout: float) -> tuple[socket.socket, Relay]:
@@ -19,11 +16,9 @@ async def open_bridge(address: str, credentials: Credentials | None, timeout: fl
     Closing the socket ends the stream. Raises OSError, or Refused.
     """
 
-    async def connect(host: str, port: int) -> Relay:
+    async def connect(host: str, _port: int) -> Relay:
         """Open a stream to one IP address of the node."""
-        return await open_stream(
-            partial(open_connection, host=host, port=port, credentials=credentials), Relay, address
-        )
+        return await connect_by("grpc", Relay, address, host, credentials)
 
     try:
         async with asyncio.timeout(timeout):
