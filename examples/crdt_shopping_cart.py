@@ -3,9 +3,12 @@
 python examples/crdt_shopping_cart.py
 """
 
+import time
+
 from aegis_replication.crdt import LWWRegister, ORMap, ORSet, ResettableCounter, Text
 
-phone, laptop, server = ORMap("phone"), ORMap("laptop"), ORMap("server")
+# The clock decides between concurrent writes to a register.
+phone, laptop, server = (ORMap(name, clock=time.time) for name in ("phone", "laptop", "server"))
 
 # Each change returns its delta; send it, lose it, or send it twice.
 first = phone.at("items", ORSet).add("tea")
@@ -19,7 +22,7 @@ laptop.merge(server)
 laptop.at("items", ORSet).remove("tea")
 laptop.at("items", ORSet).add("bread")
 laptop.at("note", Text).insert(0, "cheap! ")
-laptop.at("shop", LWWRegister).set("corner shop", 1_700_000_000_000)
+laptop.at("shop", LWWRegister).set("corner shop")
 laptop.at("asked", ResettableCounter).increment()
 
 # Back online: tell the server what was seen, and get exactly what is missing.

@@ -11,6 +11,7 @@ from aegis_replication.crdt.kernel import KINDS, CausalContext, Changes, Shape, 
 from aegis_replication.crdt.registers import latest_write, next_stamp, plain_write
 from aegis_replication.crdt.renaming import Retired
 from aegis_replication.crdt.replica import Replica
+from aegis_replication.crdt.timestamped import TimestampedReplica
 from aegis_replication.crdt.values import Key, Stamp, canonical, checked_key, freeze, stamp_of, thaw
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import Dot
@@ -19,8 +20,10 @@ from aegis_replication.vector_clock.codec import count
 R = TypeVar("R", bound=Replica)
 
 
-class LWWMap(Replica):
-    """The last write per key counts, removes included; as in LWWRegister a local write is never in vain.
+class LWWMap(TimestampedReplica):
+    """A map in which the last write or removal of each key wins. A local write always takes effect.
+
+    If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp.
 
     A remove leaves its stamp behind, so that an older write that comes later does not undo it; `collect` drops it. Of a
     set and a remove with equal stamps the set counts.
@@ -35,7 +38,7 @@ class LWWMap(Replica):
             key = checked_key(key)
         if type(value) is not str or not value.isascii():
             value = freeze(value)
-        stamp = (timestamp, 0) if type(timestamp) is int and 0 <= timestamp < 2**63 else stamp_of(timestamp)
+        stamp = (timestamp, 0) if type(timestamp) is int and 0 <= timestamp < 2**63 else self._stamp_for(timestamp)
         old = self._store.get(key)
         if old is None:
             dot = self._mint()
@@ -47,7 +50,7 @@ class LWWMap(Replica):
         """Sets them all, in one delta: faster than one by one."""
         if not isinstance(values, Mapping):
             raise InvalidArgument(f"values {shortened(values)}: give a dict of keys and values")
-        stamp, store = stamp_of(timestamp), self._store
+        stamp, store = self._stamp_for(timestamp), self._store
         kept = {checked_key(key): freeze(value) for key, value in values.items()}
         if not kept:
             return self._emit({})
@@ -65,7 +68,7 @@ class LWWMap(Replica):
 
     def remove(self, key: Any, timestamp: Stamp | None = None) -> Delta:
         """Removes the key; nothing happens if it isn't in."""
-        key, stamp = checked_key(key), stamp_of(timestamp)
+        key, stamp = checked_key(key), self._stamp_for(timestamp)
         old = self._store.get(key)
         if old is None or len(latest_write(old)[1]) == 2:
             return self._emit({})
@@ -154,11 +157,13 @@ class LWWMap(Replica):
         return self._emit({key: leaf}, old)
 
 
-class ORMap(Replica):
+class ORMap(TimestampedReplica):
     """A replicated object per key, maps included. Removing a key resets what is in it, as far as it was seen.
 
     So what is written beside a remove stays, alone. A key is there as long as there is something to see in it. Objects
     of two types under one key are two fields, so a change of type can't spoil a merge.
+
+    Each LWWRegister and LWWMap in the map uses the map's `clock`.
     """
 
     __slots__ = ("_resting", "_views")
@@ -179,6 +184,8 @@ class ORMap(Replica):
             view._actor = self._actor
             view._begin(self._store.setdefault(field, {}), self._context, self._stable, None)
             view._rounds, view._parent, view._field = self._rounds, self, field
+            if isinstance(view, TimestampedReplica):
+                view._clock = self._clock
             self._views[field] = view
         self._keep(field)
         assert isinstance(view, kind), f"the view of {field} is a {type(view).__name__}"

@@ -6,6 +6,7 @@ from typing import Any, ClassVar, Self
 from aegis_replication.crdt.delta import Delta
 from aegis_replication.crdt.kernel import ANCHOR, CausalContext, Store
 from aegis_replication.crdt.replica import Replica
+from aegis_replication.crdt.timestamped import TimestampedReplica
 from aegis_replication.crdt.values import Stamp, canonical, freeze, plain, stamp_of, thaw
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import Dot
@@ -13,8 +14,13 @@ from aegis_replication.vector_clock.codec import count
 from aegis_replication.vector_clock.values import plain_scalar
 
 
-class LWWRegister(Replica):
-    """The last write counts: by timestamp, then a counter within it, then the value's bytes.
+class LWWRegister(TimestampedReplica):
+    """A last-writer-wins register. Writes are ordered by timestamp, then by a logical counter, then by their bytes.
+
+        register = LWWRegister("node-1", clock=time.time)
+
+    If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp. Without
+    either, the register is deterministic, as replicated classes require, and the winner doesn't depend on time.
 
     A local write always counts: if its timestamp isn't above the stored one (a slow clock, two writes in one tick),
     it takes the stored one's next logical tick. Without an actor it works too, and then two writes with one
@@ -31,9 +37,9 @@ class LWWRegister(Replica):
         return register
 
     def set(self, value: Any, timestamp: Stamp | None = None) -> Delta:
-        """Sets the value; never in vain. Without a timestamp: just after the stored one."""
+        """Set the value and return the delta. If there is a clock, `timestamp` defaults to its time in milliseconds."""
         kept = freeze(value)
-        return self._write((*next_stamp(stamp_of(timestamp), self._stamp()), kept))
+        return self._write((*next_stamp(self._stamp_for(timestamp), self._stamp()), kept))
 
     def set_if_newer(self, value: Any, timestamp: Stamp) -> Delta:
         """Sets the value with exactly this timestamp, unless the stored one is as new: for writes made elsewhere."""

@@ -1,0 +1,63 @@
+"""The base of the types whose writes can take their timestamps from a wall clock."""
+
+from collections.abc import Callable
+from typing import Any, Final, Self, TypeAlias
+
+from aegis_replication.arguments import real_number
+from aegis_replication.crdt.encoding import Parts
+from aegis_replication.crdt.kernel import CausalContext, Store
+from aegis_replication.crdt.replica import Replica
+from aegis_replication.crdt.values import Stamp, stamp_of
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.vector_clock.hybrid import PHYSICAL_MAX
+
+Clock: TypeAlias = Callable[[], float]
+"""A function that returns Unix time in seconds, such as `time.time`."""
+
+# A clock in a smaller unit exceeds this bound. Its writes would win against every later write with a correct clock.
+_SECONDS_MAX: Final = PHYSICAL_MAX // 1000
+
+
+class TimestampedReplica(Replica):
+    """A replica with an optional clock, which stamps the writes that are given no timestamp.
+
+    The clock is no part of the replicated state: `copy` keeps it, and `from_bytes` takes it as an argument.
+    """
+
+    __slots__ = ("_clock",)
+
+    def __init__(self, actor: str | int | None = None, *, clock: Clock | None = None) -> None:
+        super().__init__(actor)
+        self._clock = _checked(clock)
+
+    @classmethod
+    def from_bytes(cls, encoded: bytes, actor: str | int | None = None, *, clock: Clock | None = None) -> Self:
+        """Return a replica with the encoded state. Unless it is that actor's latest state, `actor` must be new."""
+        replica = super().from_bytes(encoded, actor)
+        replica._clock = _checked(clock)
+        return replica
+
+    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._begin(store, context, stable, settings)
+        self._clock = None
+
+    def _made(self, parts: Parts, actor: str | int | None) -> Self:
+        replica = super()._made(parts, actor)
+        replica._clock = getattr(self, "_clock", None)  # `from_bytes` calls this on an uninitialized instance
+        return replica
+
+    def _stamp_for(self, timestamp: Stamp | None) -> tuple[int, int]:
+        """Return the stamp that a local write asks for: `timestamp`, else the clock's time in ms, else zero."""
+        if timestamp is not None or self._clock is None:
+            return stamp_of(timestamp)
+        now = self._clock()
+        seconds = real_number(now)
+        if seconds is None or not 0 <= seconds <= _SECONDS_MAX:
+            raise InvalidArgument(f"the clock returned {now!r}: it must return Unix time in seconds, as time.time does")
+        return int(seconds * 1000), 0
+
+
+def _checked(clock: Clock | None) -> Clock | None:
+    if clock is not None and not callable(clock):
+        raise InvalidArgument(f"clock = {clock!r}: give a function, such as clock=time.time")
+    return clock

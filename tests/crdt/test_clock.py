@@ -1,0 +1,62 @@
+"""With `clock=`, the later of two concurrent writes wins."""
+
+import pytest
+
+from aegis_replication.crdt import LWWMap, LWWRegister, ORMap
+from aegis_replication.errors import InvalidArgument
+
+NOW = 1_800_000_000.25
+
+
+@pytest.mark.parametrize(
+    ("kind", "write"),
+    [
+        (LWWRegister, lambda register, value: register.set(value)),
+        (LWWMap, lambda lww, value: lww.set("k", value)),
+        (LWWMap, lambda lww, value: lww.update({"k": value})),
+        (ORMap, lambda outer, value: outer.at("m", ORMap).at("k", LWWRegister).set(value)),
+    ],
+)
+def test_the_later_write_wins(kind, write):
+    early, late = kind("a", clock=lambda: NOW), kind("b", clock=lambda: NOW + 1)
+    write(early, "old")
+    write(late, "new")
+
+    early.merge(late)
+
+    assert early.value() == late.value()
+
+
+def test_a_later_removal_wins():
+    early, late = LWWMap("a", clock=lambda: NOW), LWWMap("b", clock=lambda: NOW + 1)
+    late.merge(early.set("k", 1))
+    early.set("k", 2)
+
+    early.merge(late.remove("k"))
+
+    assert early.value() == {}
+
+
+def test_copies_keep_the_clock_and_bytes_do_not():
+    original = LWWRegister("a", clock=lambda: NOW)
+    encoded = original.to_bytes()
+    copies = [original.copy("b"), LWWRegister.from_bytes(encoded, clock=lambda: 2), LWWRegister.from_bytes(encoded)]
+
+    for copy in copies:
+        copy.set("v")
+
+    assert [copy.timestamp for copy in copies] == [1_800_000_000_250, 2_000, 0]
+
+
+def test_an_explicit_timestamp_overrides_the_clock():
+    register = LWWRegister(clock=lambda: NOW)
+
+    register.set("v", 0)
+
+    assert register.timestamp == 0
+
+
+@pytest.mark.parametrize("clock", [NOW, lambda: NOW * 1000, lambda: -1, lambda: "now", lambda: float("nan")])
+def test_a_bad_clock_is_refused(clock):
+    with pytest.raises(InvalidArgument, match=r"time\.time"):
+        LWWRegister(clock=clock).set("v")
