@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Callable, Sequence
+from reprlib import repr as shortened
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -40,6 +41,7 @@ from aegis_replication.state_machine.commands import (
     decode_result,
     encode_command,
     encode_query,
+    encoded_text,
 )
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.transport.base import PeerTransport
@@ -265,10 +267,27 @@ def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -
         if args or kwargs:
             raise InvalidArgument(f"{describe(asked)} beside arguments: they belong into it")
         if isinstance(asked, Command | Query):
-            return asked, lambda body: decode_result(type(asked), body)
+            return _with_bytes(asked), lambda body: decode_result(type(asked), body)
         return asked, msgspec.msgpack.decode
+    if not callable(asked) or isinstance(asked, type):
+        example = 'Put("key", "value")' if kind == COMMAND_KIND else 'Get("key")'
+        raise InvalidArgument(
+            f"{shortened(asked)} is not a {kind}: give one of aegis_replication.state_machine.commands, such as "
+            f"{example}, or a @{kind} method of the replicated class"
+        )
     method = marked(asked, kind=kind)
     return call(asked, *args, **kwargs), method.result.decode
+
+
+def _with_bytes(value: Any) -> Any:
+    """Return a key-value command or query with all its text encoded as UTF-8, in nested operations too."""
+    if isinstance(value, str):
+        return encoded_text(value)
+    if isinstance(value, tuple | list):
+        return tuple(map(_with_bytes, value))
+    if isinstance(value, msgspec.Struct):
+        return type(value)(*map(_with_bytes, msgspec.structs.astuple(value)))
+    return value
 
 
 def _retryable(status: int, body: bytes, what: str) -> AegisError:

@@ -20,7 +20,7 @@ from aegis_replication.errors import (
     Unavailable,
     WrongIdentity,
 )
-from aegis_replication.state_machine.commands import Get, Increment, Item, Put
+from aegis_replication.state_machine.commands import Batch, Condition, Get, GetMany, Increment, Item, Put
 from aegis_replication.state_machine.compat import Command, CommandResult
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
@@ -212,7 +212,7 @@ async def test_who_waits_when_the_node_stops_is_told() -> None:
     ("arguments", "error", "text"),
     [
         ((Put(b"k", b"v"), 1), InvalidArgument, "they belong into it"),
-        ((5,), InvalidArgument, "is not a method"),
+        ((b"v",), InvalidArgument, "is not a command: .* such as Put"),
         ((Counter.current,), InvalidArgument, "is a @query"),
         ((Counter.add,), InvalidArgument, "missing a required argument"),
         ((Counter.add, 1), InvalidCommand, "no class that has 'add'"),
@@ -270,3 +270,13 @@ async def test_commands_in_the_crates_form_get_results_in_its_form() -> None:
         assert not refused.success
         assert refused.error
         assert await node.propose(Command.delete("k")) == CommandResult(True, b"2")
+
+
+async def test_commands_and_queries_accept_text() -> None:
+    async with RaftNode(RaftConfig(node_id=1, peers=[]), "memory", cluster="text") as node:
+        await node.wait_leader()
+
+        await node.propose(Put("k", "ä"))
+        await node.propose(Batch([Put("l", "w")], [Condition("k", expect="ä")]))
+
+        assert [item.value for item in await node.read(GetMany(["k", b"l"]))] == ["ä".encode(), b"w"]

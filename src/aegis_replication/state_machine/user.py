@@ -27,7 +27,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Sequence
 from functools import cache, cached_property
-from typing import Any, ClassVar, TypeVar, get_origin, get_type_hints
+from typing import Any, ClassVar, Self, TypeVar, get_origin, get_type_hints
 
 import msgspec
 
@@ -104,7 +104,7 @@ class StateMachine:
             setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NOTHING)))
         cls._aegis_attributes = tuple(dict.fromkeys((*cls._aegis_attributes, *own)))
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> "StateMachine":
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         machine = super().__new__(cls)
         for name in cls._aegis_attributes:
             if (default := inspect.getattr_static(cls, name).default) is not _NOTHING:
