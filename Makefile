@@ -40,7 +40,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-grpc test-lowest check format bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-grpc test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -97,6 +97,9 @@ check: install ## lint, format, types, layers, spelling
 format: install ## let ruff rewrite what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+
+cost: install ## function calls, turns and packets of a write and a read
+	$(BIN)/python tools/cost.py
 
 bench: install ## three durable nodes on this disk under load
 	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
