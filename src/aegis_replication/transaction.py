@@ -104,7 +104,7 @@ class DistributedTransaction:
         `Client.shard_of` tells a key's shard; a cluster without sharding has one, number 1. Raises InvalidArgument if
         the key is in another shard. One transaction may use any number of shards.
         """
-        if hasattr(operation, "key"):
+        if isinstance(operation, TransactionOperation):
             await self._require_shard(shard, operation.key)
         match operation:
             case Read(key):

@@ -185,7 +185,7 @@ def test_the_snapshot_of_unsettled_transactions_keeps_its_bytes(prepared):
 
 def test_locks_cost_only_those_who_meet_them(prepared, monkeypatch):
     looks = []
-    monkeypatch.setattr(Intents, "may_be_locked", lambda intents, key: looks.append(key))
+    monkeypatch.setattr(Intents, "may_block", lambda intents, footprint: looks.extend(footprint.written))
     monkeypatch.delattr(Intents, "holder")
 
     prepared.do(Put(b"beside a lock", b""))

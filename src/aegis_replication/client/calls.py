@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, get_args
 
 import msgspec
 
@@ -30,7 +30,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.management import Describe
-from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command
+from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]
@@ -167,15 +167,18 @@ class ShardSplit(Unavailable):
         self.what, self.shard = what, shard
 
 
+_DESCRIBED_BY_KEY: Final = frozenset(get_args(Operation | Get)) - {DeleteRange}
+
+
 def describe(asked: Any) -> str:
     """Return a command or query in a few words, such as "put b'greeting'"."""
     if isinstance(asked, str):
         return asked
     name = type(asked).__name__
     words = "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name).strip()
-    key = getattr(asked, "key", None)
-    if isinstance(key, bytes):
-        return f"{words} {key[:60]!r}"
+    keys = keys_of(asked) if type(asked) in _DESCRIBED_BY_KEY else ()
+    if keys and isinstance(keys[0], bytes):
+        return f"{words} {keys[0][:60]!r}"
     return words
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from aegis_replication.client.arguments import seconds_until
+from aegis_replication.client.calls import describe
 from aegis_replication.client.groups import Group
 from aegis_replication.client.merging import Merge
 from aegis_replication.client.routes import RouteTable
@@ -24,9 +25,11 @@ from aegis_replication.state_machine.commands import (
     Operation,
     prefix_end,
 )
+from aegis_replication.state_machine.message import Message
 
 _PAUSE_SECONDS: Final = 0.02  # between two requests for the routes after a split; it doubles up to the next bound
 _PAUSE_SECONDS_MAX: Final = 0.2
+_PIECES: Final = Condition | Operation
 
 
 class Layout:
@@ -45,12 +48,25 @@ class Layout:
         """Return the shard that holds `key`."""
         return self.groups[self.map.shard_for_key(key).id]
 
+    def owner_of(self, asked: Message | Condition) -> GroupId:
+        """Return the shard that holds the whole footprint of `asked`. Raises InvalidCommand if no single shard does."""
+        footprint = asked.footprint()
+        keys, spans = footprint.written + footprint.read, footprint.cleared + footprint.scanned
+        if keys and not keys[1:] and not spans:
+            return self.map.shard_for_key(keys[0]).id
+        shards = set(map(self.id_of, keys)).union(*[self.ids_of_range(*span) for span in spans])
+        if len(shards) != 1:
+            raise InvalidCommand(
+                f"{describe(asked)}: the keys are in {len(shards)} shards: give keys of one shard, or use a transaction"
+            )
+        return shards.pop()
+
     def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
+        if not isinstance(piece, _PIECES):
+            raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
         if not isinstance(piece, DeleteRange):
-            if not hasattr(piece, "key"):
-                raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
-            return [self.id_of(piece.key)]
+            return [self.owner_of(piece)]
         shards = self.ids_of_range(piece.start, piece.end)
         if piece.limit and len(shards) > 1:
             raise InvalidCommand(

@@ -120,9 +120,9 @@ class Shards:
             return self._following(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
         if isinstance(command, Batch):
             return self._following(partial(self._write_batch, command, consistency, name), seconds)
-        key = command.key
         return self._following(
-            lambda layout, left: layout.group_of(key).write(command, consistency, left, name), seconds
+            lambda layout, left: layout.groups[layout.owner_of(command)].write(command, consistency, left, name),
+            seconds,
         )
 
     def _write_batch(

@@ -22,9 +22,10 @@ from aegis_replication.state_machine.commands import (
     Item,
     KeyValue,
     Swap,
+    Take,
     decode_result,
 )
-from aegis_replication.state_machine.two_phase import Commit, Vote
+from aegis_replication.state_machine.two_phase import Vote
 
 CLOSING_SECONDS: Final = 600.0
 """For how long the client tries to close a sequence. The session keeps the write's result meanwhile."""
@@ -41,7 +42,8 @@ class UnknownWrite:
 
     def __init__(self, write: Call, router: Router) -> None:
         """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
-        self._kind, self._key, self._what = type(write.asked), getattr(write.asked, "key", b""), write.what
+        self._kind, self._what = type(write.asked), write.what
+        self._key = write.asked.key if self._kind is Take else b""  # `take` returns the key with the item
         filler, self._unapplied = _EMPTY_RANGE if self._kind is Batch else _EMPTY_BATCH
         call = router.new_call(wire.COMMAND, filler, b"", CLOSING_SECONDS, is_internal=True)
         call.session, call.sequence, write.session = write.session, write.sequence, None
@@ -66,10 +68,9 @@ class UnknownWrite:
 
     def _outcome(self, body: bytes) -> Settled:
         """Return the outcome of a write that was carried out with the result `body`."""
-        if self._kind is Commit:
-            vote = msgspec.msgpack.decode(body, type=Vote)
-            return Settled(vote.verdict == "committed", vote)
         result: Any = decode_result(self._kind, body)
+        if isinstance(result, Vote):
+            return Settled(result.verdict == "committed", result)
         if isinstance(result, Item):
             result = KeyValue(self._key, result.value, result.version)
         return Settled(result.succeeded if isinstance(result, Swap | BatchResult) else True, result)

@@ -15,7 +15,7 @@ from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_r
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import Command, Query
-from aegis_replication.state_machine.footprints import Footprint, footprint_of
+from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.intents import Intents
 from aegis_replication.state_machine.participant import is_locked
 from aegis_replication.state_machine.two_phase import Commit, Prepare, Settling, TransactionId, Vote
@@ -43,7 +43,7 @@ class Waiter(msgspec.Struct, gc=False):
 
     caller: Caller
     body: bytes
-    footprint: Footprint
+    locks: LockSet
     is_read: bool = False
     is_prepare: bool = False
     lease_ms: float = inf  # of a read: until when its reply is good
@@ -75,7 +75,7 @@ class LockWaits:
         self.intents = intents
         self.waiters: list[Waiter] = []
         # What all waiters touch, and the bytes of their requests.
-        self._wanted = Footprint()
+        self._wanted = LockSet()
         self._size_bytes = 0
         # `intents.releases` when the waiters were last looked at; None: they must be looked at in any case.
         self._releases: int | None = None
@@ -119,33 +119,33 @@ class LockWaits:
             if type(result) is Vote:
                 self.votes[result.verdict] += 1
             elif is_locked(result):
-                asked = _COMMAND.decode(command)[3]
-                if self._add(Waiter(caller, bytes(command), footprint_of(asked), is_prepare=type(asked) is Prepare)):
+                asked: Any = _COMMAND.decode(command)[3]
+                if self._add(Waiter(caller, bytes(command), locks_of(asked), is_prepare=type(asked) is Prepare)):
                     continue
             reply_results((caller,), (result,), replies)
 
     def keep_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:
         """Let a confirmed read wait that has met a lock; returns False if it must be refused instead."""
-        return self._add(Waiter(caller, query, footprint_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
+        return self._add(Waiter(caller, query, locks_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
 
     def hold_back(self, caller: Caller, command: bytes, replies: list[Reply]) -> bool:
         """Queue or answer a new command if it is a Prepare that would overtake a waiter; returns whether it is."""
         asked = _COMMAND.decode(command)[3]
         if type(asked) is not Prepare or asked.transaction in self.intents.prepared:
             return False
-        footprint = footprint_of(asked)
-        if not footprint.conflicts(self._wanted):
+        locks = locks_of(asked)
+        if not locks.conflicts(self._wanted):
             return False
         if not asked.may_wait:
             self.votes["locked"] += 1
             reply_results((caller,), (Vote("locked"),), replies)
-        elif not self._add(Waiter(caller, command, footprint, is_prepare=True)):
+        elif not self._add(Waiter(caller, command, locks, is_prepare=True)):
             replies.append(reply_error(caller, wire.REFUSED, _SEND_AGAIN))
         return True
 
     def _add(self, waiter: Waiter) -> bool:
         """Queue a request and return True, unless too many wait or its lock is stuck."""
-        waiter.holder = self.intents.holder(waiter.footprint)
+        waiter.holder = self.intents.holder(waiter.locks)
         if len(self.waiters) >= WAITERS_MAX or self._size_bytes >= WAITING_BYTES_MAX or waiter.holder in self._stuck:
             return False
         if waiter.holder is None:  # a later command of the same entry may have released the lock
@@ -157,7 +157,7 @@ class LockWaits:
     def _queue(self, waiter: Waiter) -> None:
         """Put a waiter at the end of the queue."""
         self.waiters.append(waiter)
-        self._wanted.add(waiter.footprint)
+        self._wanted.add(waiter.locks)
         self._size_bytes += len(waiter.body)
 
     # --- going on ---
@@ -170,8 +170,8 @@ class LockWaits:
         self._releases, ready = intents.releases, []
         for waiter in self.take_all():
             if waiter.holder not in intents.prepared:
-                waiter.holder = intents.holder(waiter.footprint)
-            is_blocked = waiter.holder is not None or (waiter.is_prepare and waiter.footprint.conflicts(self._wanted))
+                waiter.holder = intents.holder(waiter.locks)
+            is_blocked = waiter.holder is not None or (waiter.is_prepare and waiter.locks.conflicts(self._wanted))
             if is_blocked and waiter.holder not in self._stuck:
                 self._queue(waiter)
             elif waiter.is_prepare and self._now_ms - waiter.since_ms >= PREPARE_WAIT_MS:
@@ -182,5 +182,5 @@ class LockWaits:
 
     def take_all(self) -> list[Waiter]:
         """Remove and return all waiters."""
-        waiters, self.waiters, self._wanted, self._size_bytes = self.waiters, [], Footprint(), 0
+        waiters, self.waiters, self._wanted, self._size_bytes = self.waiters, [], LockSet(), 0
         return waiters

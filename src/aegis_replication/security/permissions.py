@@ -11,7 +11,7 @@ from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.management import Describe, decode_management
 from aegis_replication.security.rights import Rights
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
-from aegis_replication.state_machine.footprints import footprint_of
+from aegis_replication.state_machine.message import NO_KEYS, Message
 from aegis_replication.state_machine.two_phase import Commit, Prepare, Settling, Unsettled, Vote, place_of
 
 _SHOWN_BYTES: Final = 60
@@ -114,9 +114,9 @@ class Permissions:
         return _check_session(rights, session, sequence) or _check_transactions(rights, command)
 
 
-def _lacking_for_keys(rights: Rights, asked: Any) -> str:
+def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:
     """Return the role that a user lacks for the keys and ranges of a command or query; "" if it lacks none."""
-    touched = footprint_of(asked)
+    touched = NO_KEYS if asked is None else asked.footprint()  # None opens a session
     for level, allowed, keys, spans in (
         ("write", rights.write, touched.written, touched.cleared),
         ("read", rights.read, touched.read, touched.scanned),

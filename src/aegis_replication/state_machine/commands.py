@@ -10,144 +10,15 @@ from typing import Any, TypeAlias
 import msgspec
 
 from aegis_replication.arguments import plain_value, real_number, whole_number
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.ids import SessionId
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, StrictArray
 
 SESSION_BYTES = 16
 
 NO_SESSION: SessionId = b""
 """In place of a session in a command that is applied each time it comes."""
-
-
-class _Message(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """An array that begins with a tag. Unknown elements are an error, so that no newer form is half understood."""
-
-
-# --- commands -------------------------------------------------------------------------------------------------------
-
-
-class Put(_Message, frozen=True, tag=1):
-    """Set `key` to `value`. Result: the key's new version."""
-
-    key: bytes
-    value: bytes
-
-
-class Delete(_Message, frozen=True, tag=2):
-    """Remove `key`. Result: the version it had, 0 if there was none."""
-
-    key: bytes
-
-
-class Take(_Message, frozen=True, tag=3):
-    """Remove `key`. Result: the Item that was there, or None."""
-
-    key: bytes
-
-
-class CompareAndSet(_Message, frozen=True, tag=4):
-    """Set `key` to `value` (None: remove it) if it holds `expect` and has version `expect_version` (0: it is absent).
-
-    At least one of these two must be given. One that is None isn't compared. Result: Swap.
-    """
-
-    key: bytes
-    value: bytes | None
-    expect: bytes | None = None
-    expect_version: int | None = None
-
-
-class Increment(_Message, frozen=True, tag=5):
-    """Add `by` to the decimal integer in `key` (0 if it is absent). Result: the sum, a signed 64-bit number.
-
-    If the key holds anything else, or the sum has more than 64 bits, the answer is NOT_AN_INTEGER and nothing changes.
-    """
-
-    key: bytes
-    by: int = 1
-
-
-class DeleteRange(_Message, frozen=True, tag=6):
-    """Remove the keys of [start, end) (end None: to the last), the first `limit` of them (0: all). Result: how many."""
-
-    start: bytes
-    end: bytes | None = None
-    limit: int = 0
-
-
-class Condition(_Message, frozen=True):
-    """What `key` must hold for a batch to be carried out. `expect` and `expect_version` are those of CompareAndSet."""
-
-    key: bytes
-    expect: bytes | None = None
-    expect_version: int | None = None
-
-
-Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteRange
-
-
-class Batch(_Message, frozen=True, tag=7):
-    """Carry out all operations in this order, or none. All keys written get the same version. Result: BatchResult.
-
-    None is carried out if a condition doesn't hold, or if a CompareAndSet or an Increment among them fails. After a
-    failed Increment the answer is NOT_AN_INTEGER.
-    """
-
-    operations: tuple[Operation, ...]
-    conditions: tuple[Condition, ...] = ()
-
-
-Command: TypeAlias = Operation | Batch
-
-# --- queries --------------------------------------------------------------------------------------------------------
-
-
-class Get(_Message, frozen=True, tag=33):
-    """Read one key. Result: Item, or None."""
-
-    key: bytes
-
-
-class GetMany(_Message, frozen=True, tag=34):
-    """Read several keys. Result: an Item or None for each, in order.
-
-    The result ends early at REPLY_BYTES_MAX. Ask again for the rest.
-    """
-
-    keys: tuple[bytes, ...]
-
-
-class Range(_Message, frozen=True, tag=35):
-    """Read the keys and values of [start, end) (end None: to the last key).
-
-    Result: Page, which ends after `limit` lines or at REPLY_BYTES_MAX.
-    """
-
-    start: bytes = b""
-    end: bytes | None = None
-    limit: int = 1_000
-
-
-class Keys(_Message, frozen=True, tag=36):
-    """Read the keys alone of [start, end). Result: KeyPage, which ends like a Range's Page."""
-
-    start: bytes = b""
-    end: bytes | None = None
-    limit: int = 1_000
-
-
-class Count(_Message, frozen=True, tag=37):
-    """Count the keys of [start, end). Result: int."""
-
-    start: bytes = b""
-    end: bytes | None = None
-
-
-class Stats(_Message, frozen=True, tag=38):
-    """Ask how large the state is. Result: MachineStats."""
-
-
-Query: TypeAlias = Get | GetMany | Range | Keys | Count | Stats
 
 KEYS_PER_REPLY_MAX = 10_000
 """The highest `limit` of a query, and the most keys of a GetMany."""
@@ -224,22 +95,302 @@ class MachineStats(_Result, frozen=True):
     revision: int
 
 
-_RESULTS: dict[type, Any] = {
-    Put: int,
-    Delete: int,
-    Take: Item | None,
-    CompareAndSet: Swap,
-    Increment: int,
-    DeleteRange: int,
-    Batch: BatchResult,
-    Get: Item | None,
-    GetMany: tuple[Item | None, ...],
-    Range: Page,
-    Keys: KeyPage,
-    Count: int,
-    Stats: MachineStats,
-}
-_RESULT_DECODERS = {asked: msgspec.msgpack.Decoder(result) for asked, result in _RESULTS.items()}
+# --- commands -------------------------------------------------------------------------------------------------------
+
+
+class Put(Message, frozen=True, tag=1):
+    """Set `key` to `value`. Result: the key's new version."""
+
+    key: bytes
+    value: bytes
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes of the key and the value. Most writes pass here, so a valid one makes no further call."""
+        if len(self.key) > limits.key_bytes or len(self.value) > limits.value_bytes:
+            limits.check(self.key, self.value)
+
+
+class Delete(Message, frozen=True, tag=2):
+    """Remove `key`. Result: the version it had, 0 if there was none."""
+
+    key: bytes
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the size of the key."""
+        limits.check(self.key)
+
+
+class Take(Message, frozen=True, tag=3):
+    """Remove `key`. Result: the Item that was there, or None."""
+
+    key: bytes
+
+    result = Item | None
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the size of the key."""
+        limits.check(self.key)
+
+
+class CompareAndSet(Message, frozen=True, tag=4):
+    """Set `key` to `value` (None: remove it) if it holds `expect` and has version `expect_version` (0: it is absent).
+
+    At least one of these two must be given. One that is None isn't compared. Result: Swap.
+    """
+
+    key: bytes
+    value: bytes | None
+    expect: bytes | None = None
+    expect_version: int | None = None
+
+    result = Swap
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes and the comparison."""
+        limits.check(self.key, self.value)
+        _validate_comparison(self)
+
+
+class Increment(Message, frozen=True, tag=5):
+    """Add `by` to the decimal integer in `key` (0 if it is absent). Result: the sum, a signed 64-bit number.
+
+    If the key holds anything else, or the sum has more than 64 bits, the answer is NOT_AN_INTEGER and nothing changes.
+    """
+
+    key: bytes
+    by: int = 1
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes of the key and of `by`."""
+        limits.check(self.key)
+        if not INTEGER_LOWEST <= self.by <= INTEGER_HIGHEST:
+            raise InvalidCommand(f"an increment by {self.by}: give a signed 64-bit number")
+
+
+class DeleteRange(Message, frozen=True, tag=6):
+    """Remove the keys of [start, end) (end None: to the last), the first `limit` of them (0: all). Result: how many."""
+
+    start: bytes
+    end: bytes | None = None
+    limit: int = 0
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return the range, as written, unless it is empty."""
+        is_empty = self.end is not None and self.end <= self.start
+        return NO_KEYS if is_empty else Footprint(cleared=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check `limit`."""
+        if self.limit < 0:
+            raise InvalidCommand(f"limit = {self.limit}: give 0 (all) or more")
+
+
+class Condition(StrictArray, frozen=True):
+    """What `key` must hold for a batch to be carried out. `expect` and `expect_version` are those of CompareAndSet."""
+
+    key: bytes
+    expect: bytes | None = None
+    expect_version: int | None = None
+
+    def footprint(self) -> Footprint:
+        """Return the key, as read."""
+        return Footprint(read=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the size of the key, and the comparison."""
+        limits.check(self.key)
+        _validate_comparison(self)
+
+
+Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteRange
+
+
+class Batch(Message, frozen=True, tag=7):
+    """Carry out all operations in this order, or none. All keys written get the same version. Result: BatchResult.
+
+    None is carried out if a condition doesn't hold, or if a CompareAndSet or an Increment among them fails. After a
+    failed Increment the answer is NOT_AN_INTEGER.
+    """
+
+    operations: tuple[Operation, ...]
+    conditions: tuple[Condition, ...] = ()
+
+    result = BatchResult
+
+    def footprint(self) -> Footprint:
+        """Return the footprints of all conditions and operations together."""
+        parts = [part.footprint() for part in self.conditions + self.operations]
+        return Footprint(
+            tuple([key for part in parts for key in part.read]),
+            tuple([key for part in parts for key in part.written]),
+            tuple([span for part in parts for span in part.scanned]),
+            tuple([span for part in parts for span in part.cleared]),
+        )
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the number of conditions and operations, and each of them."""
+        count = len(self.operations) + len(self.conditions)
+        if count > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
+        for condition in self.conditions:
+            condition.validate(limits)
+        for operation in self.operations:
+            operation.validate(limits)
+
+
+Command: TypeAlias = Operation | Batch
+
+
+def _validate_comparison(condition: CompareAndSet | Condition) -> None:
+    """Raise InvalidCommand if a comparison expects nothing, or a negative version."""
+    if condition.expect is None and condition.expect_version is None:
+        raise InvalidCommand("a comparison without anything to compare: give expect or expect_version (0: absent)")
+    if condition.expect_version is not None and condition.expect_version < 0:
+        raise InvalidCommand(f"expect_version = {condition.expect_version}: versions begin at 1, 0 means absent")
+
+
+# --- queries --------------------------------------------------------------------------------------------------------
+
+
+class Get(Message, frozen=True, tag=33):
+    """Read one key. Result: Item, or None."""
+
+    key: bytes
+
+    result = Item | None
+
+    def footprint(self) -> Footprint:
+        """Return the key, as read."""
+        return Footprint(read=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept any key: it may have been written under a higher limit."""
+
+
+class GetMany(Message, frozen=True, tag=34):
+    """Read several keys. Result: an Item or None for each, in order.
+
+    The result ends early at REPLY_BYTES_MAX. Ask again for the rest.
+    """
+
+    keys: tuple[bytes, ...]
+
+    result = tuple[Item | None, ...]
+
+    def footprint(self) -> Footprint:
+        """Return the keys, as read."""
+        return Footprint(read=self.keys)
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the number of keys."""
+        if len(self.keys) > KEYS_PER_REPLY_MAX:
+            raise InvalidCommand(f"{len(self.keys):,} keys at once: ask for at most {KEYS_PER_REPLY_MAX:,}")
+
+
+class Range(Message, frozen=True, tag=35):
+    """Read the keys and values of [start, end) (end None: to the last key).
+
+    Result: Page, which ends after `limit` lines or at REPLY_BYTES_MAX.
+    """
+
+    start: bytes = b""
+    end: bytes | None = None
+    limit: int = 1_000
+
+    result = Page
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the page size."""
+        _validate_page_size(self.limit)
+
+
+class Keys(Message, frozen=True, tag=36):
+    """Read the keys alone of [start, end). Result: KeyPage, which ends like a Range's Page."""
+
+    start: bytes = b""
+    end: bytes | None = None
+    limit: int = 1_000
+
+    result = KeyPage
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the page size."""
+        _validate_page_size(self.limit)
+
+
+class Count(Message, frozen=True, tag=37):
+    """Count the keys of [start, end). Result: int."""
+
+    start: bytes = b""
+    end: bytes | None = None
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept any range."""
+
+
+class Stats(Message, frozen=True, tag=38):
+    """Ask how large the state is. Result: MachineStats."""
+
+    result = MachineStats
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the result reveals none."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the query, which has no arguments."""
+
+
+Query: TypeAlias = Get | GetMany | Range | Keys | Count | Stats
+
+
+def _validate_page_size(limit: int) -> None:
+    """Raise InvalidCommand if the `limit` of a query is out of bounds."""
+    if not 1 <= limit <= KEYS_PER_REPLY_MAX:
+        raise InvalidCommand(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and go on with the cursor")
+
 
 # --- bytes ----------------------------------------------------------------------------------------------------------
 
@@ -275,9 +426,9 @@ def encode_query(query: Any) -> bytes:
     return _encode(query)
 
 
-def decode_result(asked: type, body: bytes) -> Any:
+def decode_result(asked: type[Message], body: bytes) -> Any:
     """Return the result of a key-value command or query of type `asked`, from the body of an OK reply."""
-    return _RESULT_DECODERS[asked].decode(body)
+    return asked.decode_result(body)
 
 
 def join_commands(commands: Sequence[bytes]) -> bytes:
@@ -285,12 +436,10 @@ def join_commands(commands: Sequence[bytes]) -> bytes:
     return b"".join((_ARRAY_OF_MANY, len(commands).to_bytes(4, "big"), *commands))
 
 
-def keys_of(command: Command) -> Sequence[bytes]:
+def keys_of(command: Message | Condition) -> Sequence[bytes]:
     """Return the single keys that a command reads or writes. Ranges are left out."""
-    if isinstance(command, Batch):
-        written = [key for operation in command.operations for key in keys_of(operation)]
-        return [condition.key for condition in command.conditions] + written
-    return () if isinstance(command, DeleteRange) else (command.key,)
+    footprint = command.footprint()
+    return footprint.read + footprint.written
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

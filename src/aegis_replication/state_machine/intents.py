@@ -5,7 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from aegis_replication.ids import GroupId
-from aegis_replication.state_machine.footprints import Footprint, footprint_of
+from aegis_replication.state_machine.footprints import LockSet, locks_of
+from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.two_phase import Prepare, TransactionId
 
 
@@ -27,50 +28,53 @@ class Record(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Intents:
     """The unsettled transactions of one shard, the oldest first. Keys that are only read are locked in shared mode."""
 
-    __slots__ = ("_clearing", "_readers", "_writers", "locks", "prepared", "records", "releases")
+    __slots__ = ("_ranges", "_readers", "_writers", "locks", "prepared", "records", "releases")
 
     def __init__(self) -> None:
         self.prepared: dict[TransactionId, Intent] = {}
         self.records: dict[TransactionId, Record] = {}
         # These follow from `prepared`: the locks of each transaction, of those that lock ranges, and by key.
-        self.locks: dict[TransactionId, Footprint] = {}
-        self._clearing: dict[TransactionId, Footprint] = {}
+        self.locks: dict[TransactionId, LockSet] = {}
+        self._ranges: dict[TransactionId, LockSet] = {}
         self._writers: dict[bytes, TransactionId] = {}
         self._readers: dict[bytes, set[TransactionId]] = {}
         # Rises whenever locks are released, for those who wait. No part of the replicated state.
         self.releases = 0
 
-    def hold(self, intent: Intent, footprint: Footprint) -> None:
-        """Keep a prepared part, and lock its footprint, which must be free."""
+    def hold(self, intent: Intent, locks: LockSet) -> None:
+        """Keep a prepared part, and take its locks, which must be free."""
         transaction = intent.prepare.transaction
-        self.prepared[transaction], self.locks[transaction] = intent, footprint
-        for key in footprint.written:
+        self.prepared[transaction], self.locks[transaction] = intent, locks
+        for key in locks.written:
             self._writers[key] = transaction
-        for key in footprint.read:
+        for key in locks.read:
             self._readers.setdefault(key, set()).add(transaction)
-        if footprint.cleared:
-            self._clearing[transaction] = footprint
+        if locks.cleared or locks.scanned:
+            self._ranges[transaction] = locks
 
     def release(self, transaction: TransactionId) -> Intent:
         """Unlock a prepared transaction, and return its part."""
-        footprint = self.locks.pop(transaction)
-        for key in footprint.written:
+        locks = self.locks.pop(transaction)
+        for key in locks.written:
             del self._writers[key]
-        for key in footprint.read:
+        for key in locks.read:
             self._readers[key].remove(transaction)
             if not self._readers[key]:
                 del self._readers[key]
-        self._clearing.pop(transaction, None)
+        self._ranges.pop(transaction, None)
         self.releases += 1
         return self.prepared.pop(transaction)
 
-    def may_be_locked(self, key: bytes) -> bool:
-        """Whether `key` or any range is locked. It takes the same time however much is prepared."""
-        return key in self._writers or key in self._readers or bool(self._clearing)
+    def may_block(self, footprint: Footprint) -> bool:
+        """Return False if no lock can conflict with `footprint`. This is a cheap test to run before `holder`."""
+        for key in footprint.written + footprint.read:
+            if key in self._writers or key in self._readers:
+                return True
+        return bool(self._ranges or footprint.scanned or footprint.cleared)
 
-    def holder(self, wanted: Footprint) -> TransactionId | None:
+    def holder(self, wanted: LockSet) -> TransactionId | None:
         """Return a transaction whose locks conflict with `wanted`, the same on all replicas; None if there is none."""
-        for transaction, held in (self.locks if wanted.scanned or wanted.cleared else self._clearing).items():
+        for transaction, held in (self.locks if wanted.scanned or wanted.cleared else self._ranges).items():
             if held.conflicts(wanted):
                 return transaction
         writers, readers = self._writers, self._readers
@@ -84,5 +88,5 @@ class Intents:
         for transaction in list(self.prepared):
             self.release(transaction)
         for intent in intents:
-            self.hold(intent, footprint_of(intent.prepare))
+            self.hold(intent, locks_of(intent.prepare))
         self.records = records

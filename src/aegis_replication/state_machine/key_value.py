@@ -8,15 +8,21 @@ positions of entries in the log.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, ProtocolError, WrongIdentity
+from aegis_replication.errors import (
+    UNDECODABLE,
+    IncompatibleVersion,
+    InvalidCommand,
+    LimitExceeded,
+    ProtocolError,
+    WrongIdentity,
+)
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import INVALID, NOT_AN_INTEGER, STEP_KEYS, Failure, Steps, first_step
 from aegis_replication.state_machine.commands import (
-    KEYS_PER_REPLY_MAX,
     REPLY_BYTES_MAX,
     Batch,
     BatchResult,
@@ -38,7 +44,8 @@ from aegis_replication.state_machine.commands import (
     Take,
 )
 from aegis_replication.state_machine.frozen_map import FrozenMap, FrozenMaps
-from aegis_replication.state_machine.limits import CommandLimits, KeyValueLimits, incremented
+from aegis_replication.state_machine.limits import KeyValueLimits, incremented
+from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
 from aegis_replication.state_machine.sorted_keys import SortedKeys
 
@@ -78,7 +85,7 @@ class KeyValueMachine:
 
     def __init__(self, limits: KeyValueLimits | None = None) -> None:
         self.kind = KEYS_AND_VALUES
-        self._limits = CommandLimits(limits or KeyValueLimits())
+        self._limits = limits or KeyValueLimits()
         # The state. Invariant: _keys holds exactly the keys of _items.
         self._items: dict[bytes, _Stored] = {}
         self._keys: Any = SortedKeys()
@@ -97,7 +104,6 @@ class KeyValueMachine:
         }
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._writes
         self._queries: dict[type, Callable[[Any], Any]] = {
-            Get: self._get,
             GetMany: self._get_many,
             Range: self._range,
             Keys: self._range_keys,
@@ -113,9 +119,9 @@ class KeyValueMachine:
         """How many commands have written something."""
         return self._revision
 
-    def check(self, command: Any) -> None:
+    def check(self, command: Message) -> None:
         """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
-        self._limits.check(command)
+        command.validate(self._limits)
 
     def begin(self, entry: Entry) -> None:
         """Ignore the entry of the next commands. Nothing here depends on time."""
@@ -261,18 +267,22 @@ class KeyValueMachine:
         try:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
-            why = misdirected(query, self._queries, self.kind) or f"not a query of the key-value machine: {error}"
+            why = misdirected(query, get_args(Query), self.kind) or f"not a query of the key-value machine: {error}"
             return Failure(INVALID, why)
-        return self._queries[type(asked)](asked)
+        return self._answer(asked)
 
-    def _get(self, query: Get) -> _Stored | None:
-        """Return what a key holds."""
-        return self._items.get(query.key)
+    def _answer(self, query: Message) -> Any:
+        """Validate a decoded query and return its result, or a Failure."""
+        if type(query) is Get:  # the most common query, and one without limits
+            return self._items.get(query.key)
+        try:
+            query.validate(self._limits)
+        except (InvalidCommand, LimitExceeded) as error:
+            return Failure(INVALID, str(error))
+        return self._queries[type(query)](query)
 
-    def _get_many(self, query: GetMany) -> list[_Stored | None] | Failure:
+    def _get_many(self, query: GetMany) -> list[_Stored | None]:
         """Return what several keys hold, up to REPLY_BYTES_MAX."""
-        if len(query.keys) > KEYS_PER_REPLY_MAX:
-            return Failure(INVALID, f"{len(query.keys):,} keys at once: ask for at most {KEYS_PER_REPLY_MAX:,}")
         found: list[_Stored | None] = []
         size = 0
         for key in query.keys:
@@ -285,8 +295,6 @@ class KeyValueMachine:
 
     def _range(self, query: Range) -> Any:
         """Return a page of keys, values and versions."""
-        if refusal := _refuse_limit(query.limit):
-            return refusal
         lines: list[tuple[bytes, bytes, int]] = []
         size = 0
         keys = self._keys.irange(query.start, query.end, (True, False))
@@ -303,8 +311,6 @@ class KeyValueMachine:
 
     def _range_keys(self, query: Keys) -> Any:
         """Return a page of keys."""
-        if refusal := _refuse_limit(query.limit):
-            return refusal
         keys: list[bytes] = []
         size = 0
         for key in islice(self._keys.irange(query.start, query.end, (True, False)), query.limit):
@@ -385,13 +391,6 @@ def _pieces(head: _Head, frozen: FrozenMap) -> Iterator[bytes]:
     yield _ENCODER.encode(head)
     for lines in frozen.pieces(PIECE_BYTES):
         yield _ENCODER.encode(lines)
-
-
-def _refuse_limit(limit: int) -> Failure | None:
-    """Return a Failure for a page size out of bounds, else None."""
-    if 1 <= limit <= KEYS_PER_REPLY_MAX:
-        return None
-    return Failure(INVALID, f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and go on with the cursor")
 
 
 def _shown(data: bytes) -> str:

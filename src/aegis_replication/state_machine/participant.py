@@ -12,10 +12,11 @@ from aegis_replication.ids import SessionId
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Batch, Query
-from aegis_replication.state_machine.footprints import Footprint, footprint_of
+from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.intents import Intent, Intents, Record
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.two_phase import (
     IGNORING_LOCKS,
@@ -74,13 +75,6 @@ class Participant(KeyValueMachine):
         }
         self._queries[Unsettled] = self._unsettled
 
-    def check(self, command: Any) -> None:
-        """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
-        if type(command) in self._writes:
-            self._limits.check(command)
-        elif isinstance(command, (Prepare, Commit)):
-            self._limits.check(command.part)
-
     def begin(self, entry: Entry) -> None:
         """Note the time of the next commands. It is shown to operators, and decides nothing."""
         self._now_ms = entry.stamp >> STAMP_LOGICAL_BITS
@@ -91,10 +85,10 @@ class Participant(KeyValueMachine):
         """Let plain writes look for locks only while there are any. The table is changed in place, within an entry."""
         self._handlers.update(self._obeying if self.intents.prepared else self._writes)
 
-    def _write_unless_locked(self, command: Any) -> Any:
+    def _write_unless_locked(self, command: Message) -> Any:
         """Carry out a plain write, or refuse it."""
-        key = getattr(command, "key", None)
-        if (key is None or self.intents.may_be_locked(key)) and (refusal := self._refusal(footprint_of(command))):
+        footprint = command.footprint()
+        if self.intents.may_block(footprint) and (refusal := self._refusal(LockSet(footprint))):
             return refusal
         return self._writes[type(command)](command)
 
@@ -104,11 +98,11 @@ class Participant(KeyValueMachine):
             asked = _QUERY.decode(query)
         except UNDECODABLE:
             return super().query(query.removeprefix(IGNORING_LOCKS))
-        if self.intents.prepared and (refusal := self._refusal(footprint_of(asked))):
+        if self.intents.prepared and (refusal := self._refusal(locks_of(asked))):
             return refusal
-        return self._queries[type(asked)](asked)
+        return self._answer(asked)
 
-    def _refusal(self, wanted: Footprint) -> Failure | None:
+    def _refusal(self, wanted: LockSet) -> Failure | None:
         """Return the answer to a request that meets a lock; None if all that it wants is free."""
         holder = self.intents.holder(wanted)
         if holder is None:
@@ -123,8 +117,8 @@ class Participant(KeyValueMachine):
             return Failure(INVALID, f"transaction {format_id(command.transaction)} is prepared here already")
         if len(self.intents.prepared) >= UNSETTLED_MAX:
             return _CROWDED
-        footprint = footprint_of(command)
-        if refusal := self._refusal(footprint):
+        locks = locks_of(command)
+        if refusal := self._refusal(locks):
             return refusal if command.may_wait else Vote("locked")
         version = self._revision + 1
         result = yield from self._batch(command.part, is_trial=True)
@@ -132,7 +126,7 @@ class Participant(KeyValueMachine):
             return result
         if not result:
             return Vote("changed", (), result.failed)
-        self.intents.hold(Intent(command, version, self._now_ms), footprint)
+        self.intents.hold(Intent(command, version, self._now_ms), locks)
         self._choose_handlers()
         yield len(result.results)
         return Vote("prepared", result.results)
@@ -141,7 +135,7 @@ class Participant(KeyValueMachine):
         """Carry out the anchor's part, which commits the whole transaction, and record that."""
         if len(self.intents.records) >= UNSETTLED_MAX:
             return _CROWDED
-        if self.intents.prepared and (refusal := self._refusal(footprint_of(command))):
+        if self.intents.prepared and (refusal := self._refusal(locks_of(command))):
             return refusal
         result = yield from self._batch(command.part)
         if type(result) is Failure:

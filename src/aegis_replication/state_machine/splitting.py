@@ -14,10 +14,11 @@ from aegis_replication.errors import InvalidCommand
 from aegis_replication.ids import SessionId
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
-from aegis_replication.state_machine.commands import Delete, DeleteRange, _Message
+from aegis_replication.state_machine.commands import Delete, DeleteRange
 from aegis_replication.state_machine.frozen_map import FrozenMap
 from aegis_replication.state_machine.key_value import FORMAT_VERSION
 from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import head_without_sessions
@@ -36,22 +37,54 @@ _encode = msgspec.msgpack.Encoder().encode
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
 
 
-class Split(_Message, frozen=True, tag=13):
+class Split(Message, frozen=True, tag=13):
     """Split off the keys from the token `at` on, unless a transaction is prepared. Result: whether it was done."""
 
     strategy: Strategy
     at: bytes
 
+    result = bool
 
-class Release(_Message, frozen=True, tag=14):
+    def footprint(self) -> Footprint:
+        """Return all keys, as written: with hashed tokens, any key may move."""
+        return Footprint(cleared=((b"", None),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+class Release(Message, frozen=True, tag=14):
     """Forget the keys that were split off. Result: None."""
 
+    result = None
 
-class Outdated(_Message, frozen=True, tag=15):
+    def footprint(self) -> Footprint:
+        """Return no keys: the released ones have already left the shard."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+class Outdated(Message, frozen=True, tag=15):
     """Stands in the log for a command of an earlier generation, so that its session answers if it was carried out."""
 
+    result = None
 
-_OF_LEADERS: Final = frozenset((Split, Release, Outdated))
+    def footprint(self) -> Footprint:
+        """Return no keys: the command has no effect."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+def _leader_only(command: Message) -> InvalidCommand:
+    """Return the error for a client that sends one of the commands of a split."""
+    return InvalidCommand(f"only a shard's leader makes a {type(command).__name__}: use `aegis shard split`")
 
 
 class SplitOff(msgspec.Struct, frozen=True):
@@ -76,15 +109,6 @@ class ShardState(Participant):
         self.generation = 1
         self.split_off: SplitOff | None = None
         self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
-
-    def check(self, command: Any) -> None:
-        """Raise InvalidCommand or LimitExceeded for a command that is malformed, out of bounds or not for clients."""
-        if type(command) in self._writes:
-            self._limits.check(command)
-        elif type(command) in _OF_LEADERS:
-            raise InvalidCommand(f"only a shard's leader makes a {type(command).__name__}: use `aegis shard split`")
-        else:
-            super().check(command)
 
     def weigh(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""

@@ -10,7 +10,9 @@ import msgspec
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.ids import GroupId, SessionId
-from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Message, _Result
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 
 PATIENCE_MS: Final = 1_000
 PATIENCE_MS_MAX: Final = 16_000
@@ -24,61 +26,6 @@ _FEW: Final = msgspec.Meta(max_length=ITEMS_MAX)
 
 TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, max_length=_ID.size)]
 """Names a transaction by its Commit: the shard that decides it (its anchor), a session there, and a sequence."""
-
-
-class Prepare(_Message, frozen=True, tag=8):
-    """Lock the keys of `part` if it could be carried out now, and write nothing yet. Result: Vote.
-
-    If it meets a lock, it is refused like a plain write if it `may_wait`; otherwise the vote is "locked".
-    """
-
-    transaction: TransactionId
-    part: Batch
-    may_wait: bool = True
-    patience_ms: Annotated[int, msgspec.Meta(ge=1, le=PATIENCE_MS_MAX)] = PATIENCE_MS
-
-
-class Commit(_Message, frozen=True, tag=9):
-    """Carry out the anchor's `part`, and record that the prepared shards `others` must be told. Result: Vote."""
-
-    transaction: TransactionId
-    part: Batch
-    others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
-
-
-class Resolve(_Message, frozen=True, tag=10):
-    """Unlock transactions, and write those that are committed (True). Result: how many were still prepared."""
-
-    items: Annotated[tuple[tuple[TransactionId, bool], ...], _FEW]
-
-
-class Forget(_Message, frozen=True, tag=11):
-    """Note at the anchor that a shard has resolved a transaction. A record goes with its last shard. Result: None."""
-
-    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
-
-
-class Decide(_Message, frozen=True, tag=12):
-    """Close the sequences of transactions at their anchor, each for a shard that waits: no Commit succeeds afterwards.
-
-    Result: for each, whether its commit is on record. For a shard that still holds its locks, that is its outcome.
-    """
-
-    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
-
-
-Settling: TypeAlias = Resolve | Forget | Decide
-"""The commands that need no session: they may come late, and any number of times."""
-
-
-class Unsettled(_Message, frozen=True, tag=39):
-    """List the oldest transactions that are prepared or on record here, or `only` one. Result: UnsettledPart rows."""
-
-    only: TransactionId | None = None
-
-
-IGNORING_LOCKS: Final = b"\x92\x28"
-"""Put before an encoded query, it makes the query [40, query]: locked keys show their last resolved values."""
 
 
 class Vote(_Result, frozen=True):
@@ -97,6 +44,117 @@ class UnsettledPart(_Result, frozen=True):
     untold: tuple[GroupId, ...] = ()  # of a record: the shards that have not confirmed the commit
     locks: int = 0  # how many keys and ranges are locked
     keys: tuple[bytes, ...] = ()  # the first of these, cut short
+
+
+class Prepare(Message, frozen=True, tag=8):
+    """Lock the keys of `part` if it could be carried out now, and write nothing yet. Result: Vote.
+
+    If it meets a lock, it is refused like a plain write if it `may_wait`; otherwise the vote is "locked".
+    """
+
+    transaction: TransactionId
+    part: Batch
+    may_wait: bool = True
+    patience_ms: Annotated[int, msgspec.Meta(ge=1, le=PATIENCE_MS_MAX)] = PATIENCE_MS
+
+    result = Vote
+
+    def footprint(self) -> Footprint:
+        """Return the footprint of the part."""
+        return self.part.footprint()
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the part."""
+        self.part.validate(limits)
+
+
+class Commit(Message, frozen=True, tag=9):
+    """Carry out the anchor's `part`, and record that the prepared shards `others` must be told. Result: Vote."""
+
+    transaction: TransactionId
+    part: Batch
+    others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
+
+    result = Vote
+
+    def footprint(self) -> Footprint:
+        """Return the footprint of the part."""
+        return self.part.footprint()
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the part."""
+        self.part.validate(limits)
+
+
+class Resolve(Message, frozen=True, tag=10):
+    """Unlock transactions, and write those that are committed (True). Result: how many were still prepared."""
+
+    items: Annotated[tuple[tuple[TransactionId, bool], ...], _FEW]
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return no keys: each Prepare has already authorized and locked those that are written."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+class Forget(Message, frozen=True, tag=11):
+    """Note at the anchor that a shard has resolved a transaction. A record goes with its last shard. Result: None."""
+
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: only commit records change."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+class Decide(Message, frozen=True, tag=12):
+    """Close the sequences of transactions at their anchor, each for a shard that waits: no Commit succeeds afterwards.
+
+    Result: for each, whether its commit is on record. For a shard that still holds its locks, that is its outcome.
+    """
+
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+
+    result = list[bool]
+
+    def footprint(self) -> Footprint:
+        """Return no keys: only sessions change."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+Settling: TypeAlias = Resolve | Forget | Decide
+"""The commands that need no session: they may come late, and any number of times."""
+
+
+class Unsettled(Message, frozen=True, tag=39):
+    """List the oldest transactions that are prepared or on record here, or `only` one. Result: UnsettledPart rows."""
+
+    only: TransactionId | None = None
+
+    result = list[UnsettledPart]
+
+    def footprint(self) -> Footprint:
+        """Return no keys, so that the query never waits for the locks that it lists."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the query: decoding has checked the id."""
+
+
+IGNORING_LOCKS: Final = b"\x92\x28"
+"""Put before an encoded query, it makes the query [40, query]: locked keys show their last resolved values."""
 
 
 def transaction_id(anchor: GroupId, session: SessionId, sequence: int) -> TransactionId:

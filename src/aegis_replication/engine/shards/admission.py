@@ -19,7 +19,6 @@ def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Ca
         _check_transaction(body, (shard.id, session, sequence))
         if type(body) is Prepare and (anchor := anchor_of(body.transaction)) not in catalog.placements:
             return f"shard {anchor}, the anchor of this transaction, isn't known here yet: send again"
-        body = getattr(body, "part", None)
     strategy = catalog.sharding.strategy
     for key in () if body is None else keys_of(body):
         token = token_of(strategy, key)

@@ -13,22 +13,30 @@ from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, i
 from aegis_replication.simulation.shards.tellers import Teller
 from aegis_replication.simulation.workload import Pending
 from aegis_replication.state_machine.base import Steps
-from aegis_replication.state_machine.footprints import Footprint
+from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.intents import Intent, Intents
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.member_programs import MemberPrograms
+from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 from aegis_replication.state_machine.two_phase import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
 
 
-def _hold_only_writes(hold: Any, intents: Intents, intent: Intent, footprint: Footprint) -> None:
+def _hold_only_writes(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
     """Lock none of the keys that were only read."""
-    footprint.read = set()
-    hold(intents, intent, footprint)
+    locks.read = set()
+    hold(intents, intent, locks)
 
 
-def _scan_existing(refusal: Any, machine: Participant, wanted: Footprint) -> Any:
+def _overlook_readers(may_block: Any, intents: Intents, footprint: Footprint) -> Any:
+    """Let a plain write pass shared locks."""
+    readers, intents._readers = intents._readers, {}
+    result, intents._readers = may_block(intents, footprint), readers
+    return result
+
+
+def _scan_existing(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
     """Let a scan look for locks only on keys that exist."""
     for start, end in wanted.scanned:
         wanted.read.update(machine._keys.irange(start, end, (True, False)))
@@ -90,7 +98,7 @@ def _wake_reads_early(take_ready: Any, waits: LockWaits, replies: Any) -> list[W
     if waits._releases != waits.intents.releases:
         for waiter in waits.waiters:
             if waiter.is_read:
-                waiter.body, waiter.footprint, waiter.holder = IGNORING_LOCKS + waiter.body, Footprint(), None
+                waiter.body, waiter.locks, waiter.holder = IGNORING_LOCKS + waiter.body, LockSet(), None
     return list(take_ready(waits, replies))
 
 
@@ -116,7 +124,7 @@ TRANSACTIONS = (
     _mutant(
         "write_overlooks_read_lock",
         "a plain write changes a key that a prepared transaction has read",
-        instead(Intents, "may_be_locked", lambda intents, key: key in intents._writers or bool(intents._clearing)),
+        around(Intents, "may_block", _overlook_readers),
     ),
     _mutant(
         "read_overlooks_lock",

@@ -82,8 +82,8 @@ class Teller(RoutingClient):
         elif chance < 0.8:
             yield from self._read(self.accounts, is_scan=True)
         else:
-            write = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
-            yield {self._shard_of(getattr(write, "key", mark)): write}
+            write: Any = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
+            yield {self._shard_of(mark if isinstance(write, ask.DeleteRange) else write.key): write}
 
     def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
         """Move money in a transaction: often all that the payer has, so that keys come and go."""
@@ -125,7 +125,7 @@ class Teller(RoutingClient):
     def _commit(self, batch: ask.Batch) -> Script:
         """Carry out a batch as the real client does; returns whether it is known to be committed."""
         marked = sorted(set(map(self._shard_of, self._marks)))
-        parts = divide(batch, lambda each: [self._shard_of(each.key)] if hasattr(each, "key") else marked)
+        parts = divide(batch, lambda each: [self._shard_of(key) for key in ask.keys_of(each)] or marked)
         if len(parts) == 1:
             return any(answer[0] for answer in (yield dict.fromkeys(parts, batch)).values())
         coordinator = Coordinator(parts, self._random.choice((1, 100, 100, PATIENCE_MS)))

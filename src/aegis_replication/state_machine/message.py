@@ -1,0 +1,61 @@
+"""The base class of key-value commands and queries. Each declares its footprint, its limits and its result."""
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication.state_machine.limits import KeyValueLimits
+
+Span: TypeAlias = tuple[bytes, bytes | None]
+"""The keys of [start, end), whether they exist or not. If `end` is None, the range has no upper bound."""
+
+
+class Footprint(msgspec.Struct, frozen=True, gc=False):
+    """The keys and ranges that a command or query may access. Routing, locks and permissions derive from it."""
+
+    read: tuple[bytes, ...] = ()
+    written: tuple[bytes, ...] = ()  # these may be read as well
+    scanned: tuple[Span, ...] = ()  # ranges that are read
+    cleared: tuple[Span, ...] = ()  # ranges that are written
+
+
+NO_KEYS: Final = Footprint()
+"""The footprint of a message that waits for no lock and needs no permission on any key."""
+
+
+class StrictArray(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+    """A msgpack array in which unknown elements are an error, so that a newer form is never half understood."""
+
+
+class Message(StrictArray, frozen=True):
+    """A command or query, encoded as an array that begins with its tag.
+
+    Defining a subclass without `result`, `footprint` or `validate` raises TypeError. A subclass that adds fields can't
+    inherit these, because the inherited ones would ignore the new fields.
+    """
+
+    result: ClassVar[Any]
+    """The type of the result, as a client decodes it."""
+
+    decode_result: ClassVar[Callable[[bytes], Any]]
+    """Decodes the body of an OK reply. Derived from `result`."""
+
+    def __init_subclass__(cls) -> None:
+        declared = vars(cls)
+        missing = [name for name in ("result", "footprint", "validate") if name not in declared]
+        if missing and (Message in cls.__bases__ or declared["__slots__"]):
+            raise TypeError(f"{cls.__name__} is a command or query, so it must define: {', '.join(missing)}")
+        cls.decode_result = msgspec.msgpack.Decoder(cls.result).decode
+
+    def footprint(self) -> Footprint:
+        """Return all keys and ranges that this message may read or write, whatever the state is."""
+        raise NotImplementedError
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Raise LimitExceeded or InvalidCommand if a client must not send this message.
+
+        A command is validated before it is logged, never when it is applied. Commands that a leader creates itself
+        aren't validated, so a leader-only command always raises here.
+        """
+        raise NotImplementedError
