@@ -1,6 +1,6 @@
 """Write the blocking API from the async one: same names, same signatures, same words.
 
-`make sync` writes client.py, operations.py and local.py of sync/; tests/house notices when that is due.
+`make sync` writes client.py, operations.py, local.py and __init__.pyi of sync/; tests/house notices when that is due.
 """
 
 import ast
@@ -28,6 +28,7 @@ FILES = {
     ),
     "sync/local.py": (("Database", "local"), ("LocalCluster", "local"), ("open", "local"), ("restore", "local")),
 }
+STUB = "sync/__init__.pyi"
 SUBJECTS = {
     "sync/operations.py": "Changes of members and users, and backups, without `await`: parts of the blocking Client.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
@@ -54,6 +55,7 @@ WORDS = (
     (r"Any number of tasks of one event loop may", "Any number of threads may"),
     (r"\baegis\.(connect|open|restore|LocalCluster)\b", r"sync.\1"),
     (r"\basync (with|for|def)\b", r"\1"),
+    (r"\s+A cancellation takes effect[^.]*\.", ""),
     (r"\bawait ", ""),
     (r"\bto await\b", "to call"),
     (r"\bawaited\b", "called"),
@@ -74,14 +76,30 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def make() -> dict[Path, str]:
     """The files and their text, formatted."""
-    return {PACKAGE / name: make_file(name) for name in FILES}
+    return {PACKAGE / STUB: make_stub()} | {PACKAGE / name: make_file(name) for name in FILES}
+
+
+def make_stub() -> str:
+    """Return the public list of the blocking API for type checkers: the twins, and the names that both APIs share."""
+    package = Source("sync.__init__")
+    async_only = package.constant("_ASYNC_ONLY")
+    imports = [
+        f"{package.import_of(name) or f'from aegis_replication import {name}'} as {name}"
+        for name in Source("__init__").constant("_HOMES")
+        if name not in async_only
+    ]
+    return formatted(STUB, HEAD.format(subject="The public list, for type checkers.", imports="\n".join(imports)))
 
 
 def make_file(name: str) -> str:
     writer = Writer(f"aegis_replication.{name.removesuffix('.py').replace('/', '.')}")
     parts = [writer.twin(each, module) for each, module in FILES[name]]
     head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(writer.imports()))
-    text = head + "\n\n" + "\n\n\n".join(parts) + "\n"
+    return formatted(name, head + "\n\n" + "\n\n\n".join(parts) + "\n")
+
+
+def formatted(name: str, text: str) -> str:
+    """Return the text of the file `name` as ruff sorts and formats it."""
     ruff = str(Path(sys.executable).with_name("ruff"))
     target = ["--stdin-filename", str(PACKAGE / name)]
     for command in (["check", "--fix", "--quiet", "--select", "I", *target], ["format", "--quiet", *target]):
@@ -129,7 +147,7 @@ class Writer:
         methods = [method for method in original.body if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)]
         parts = [head + "\n" + docstring(original, 1).rstrip("\n"), self.beginning(name, methods, source)]
         for method in methods:
-            text = self.method(method, source)
+            text = self.method(name, method, source)
             if text:
                 parts.append(text)
         return "\n\n".join(parts)
@@ -154,8 +172,8 @@ class Writer:
             "        self._thread = background()"
         )
 
-    def method(self, method: Function, source: "Source") -> str | None:
-        """The blocking twin of one method; None for what has none."""
+    def method(self, owner: str, method: Function, source: "Source") -> str | None:
+        """Return the blocking twin of a method of the class `owner`; None if it has none."""
         name = method.name
         if name == "__aenter__":
             return (
@@ -164,10 +182,12 @@ class Writer:
             )
         if name == "__aexit__":
             self.need(source, method)
-            return (
-                f"    def __exit__(self, {signature(method)}) -> None:\n"
-                "        self._thread.call_close(self._inner.__aexit__(kind, error, traceback))"
-            )
+            head = f"    def __exit__(self, {signature(method)}) -> None:\n"
+            work = "self._inner.__aexit__(kind, error, traceback)"
+            if owner == "Transaction":  # `call_close` may skip its work, which must not happen to a commit
+                head += "        call = self._thread.call if error is None else self._thread.call_close\n"
+                return f"{head}        call({work})"
+            return f"{head}        self._thread.call_close({work})"
         if name == "__len__":
             return "    def __len__(self) -> int:\n        return len(self._inner)"
         if name.startswith("_"):
@@ -176,7 +196,8 @@ class Writer:
         returns = for_blocking(ast.unparse(method.returns)) if method.returns else "None"
         decorators = [ast.unparse(each) for each in method.decorator_list]
         head = "".join(f"    @{each}\n" for each in decorators)
-        head += f"    def {name}(self{', ' * bool(signature(method))}{signature(method)}) -> {returns}:\n"
+        annotation = repr(returns) if returns == owner else returns
+        head += f"    def {name}(self{', ' * bool(signature(method))}{signature(method)}) -> {annotation}:\n"
         is_property = "property" in decorators
         if name in COPIED:
             self.needed.add(COPIED[name])
@@ -194,7 +215,10 @@ class Writer:
             return f"self._thread.call({there}({arguments}))\n        return self"
         if returns in TWINS:
             self.need_twins([returns])
-            return f"return {returns}.around({there}({arguments}), self._thread)"
+            inner = f"{there}({arguments})"
+            if isinstance(method, ast.AsyncFunctionDef):
+                inner = f"self._thread.call({inner})"
+            return f"return {returns}.around({inner}, self._thread)"
         if returns.startswith("Iterator["):
             return f"return self._thread.iterate({there}({arguments}))"
         work = f"{'call_close' if method.name == 'close' else 'call'}({there}({arguments}))"
@@ -230,6 +254,11 @@ class Source:
 
     def find(self, name: str) -> ast.stmt:
         return next(node for node in self.tree.body if getattr(node, "name", "") == name)
+
+    def constant(self, name: str) -> list[str]:
+        """Return the items of the literal that the module assigns to `name`."""
+        node = next(node for node in self.tree.body if isinstance(node, ast.Assign) and name in defined(node))
+        return list(ast.literal_eval(node.value))
 
     def import_of(self, name: str) -> str | None:
         """How `name` is imported there, or from there; None for a builtin."""

@@ -25,6 +25,10 @@ _HOMES = {
     "Swap": "state_machine.commands",
     "BatchResult": "state_machine.commands",
     "NodeStatus": "client.client",
+    "Settled": "errors",
+    "WriteBatch": "client.batch",
+    "MachineProxy": "client.machines",
+    "ObjectHandle": "client.objects",
     # what happens together, and on which nodes
     "Cluster": "cluster",
     "Transaction": "transaction",
@@ -73,6 +77,15 @@ _HOMES = {
     "PermissionDenied": "errors",
     "NodeFailed": "errors",
     "StorageError": "errors",
+    "ChangePending": "errors",
+    "ChangeRefused": "errors",
+    "CorruptRecord": "errors",
+    "DirectoryInUse": "errors",
+    "IncompatibleVersion": "errors",
+    "NotEnoughNodes": "errors",
+    "Refused": "errors",
+    "TransactionEnded": "errors",
+    "WrongIdentity": "errors",
 }
 _MODULES = (
     "cluster",

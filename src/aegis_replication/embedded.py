@@ -27,6 +27,7 @@ from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.ids import DATA_GROUP, NodeId
+from aegis_replication.lifecycle import LifecycleLock, uninterrupted
 from aegis_replication.node import Node, NodeOptions
 from aegis_replication.node.beginning import close_machines
 from aegis_replication.state_machine.base import Machine
@@ -66,7 +67,7 @@ def default_ports(cluster: str) -> LocalPorts:
 
 
 _started: "set[EmbeddedNode]" = set()
-"""The nodes of this process that were started and not stopped."""
+"""The nodes of this process that were started and still hold their storage."""
 
 
 class Addresses(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +131,7 @@ class EmbeddedNode:
         self._node: Node | None = None
         self._machine: Machine  # of the last start
         self._is_started = False
+        self._lifecycle = LifecycleLock()
         self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         # Called on the node's event loop when the node ends by itself.
         self.on_failed: Callable[[NodeFailed], None] | None = None
@@ -173,18 +175,26 @@ class EmbeddedNode:
         """Start the node on its storage. Raises StorageError, ConfigError or InvalidArgument; then nothing runs.
 
         Directories of nodes whose event loop has ended, such as that of an earlier asyncio.run, are released first.
+        A cancelled start releases everything that it has opened.
         """
+        async with self._lifecycle.held():
+            return await self._start()
+
+    async def _start(self) -> Node:
+        """Start the node. The caller holds the lifecycle lock."""
+        for other in list(_started):
+            if other._has_lost_loop:
+                other.abandon()
         if self.is_running:
             raise ConfigError(f"node {self.id} runs already: stop it first")
-        await self.stop()
-        for other in list(_started):
-            if other._loop is not None and other._loop.is_closed():
-                other.abandon()
+        if self in _started:  # it has failed
+            await uninterrupted(self._stop())
         machine = _machine(self._state_machine)
         storage = self._kept or self._open_storage()
         if isinstance(storage, MemoryStorage):
             self._kept = storage
         port: Port | None = None  # taken first, since the introduction names the one that the system has chosen
+        node: Node | None = None
         try:
             if self._addresses.listen:
                 port = await take_port(self._addresses.listen, what="listen")
@@ -195,11 +205,7 @@ class EmbeddedNode:
                 await self.http_port.start()
             await node.start()
         except BaseException:
-            if port is not None:
-                port.close()
-            storage.close()
-            close_machines([machine])
-            await self._stop_http()
+            await uninterrupted(self._undo_start(node, port, storage, machine))
             raise
         self._node, self._machine, self._is_started = node, machine, True
         self._loop = asyncio.get_running_loop()
@@ -207,7 +213,7 @@ class EmbeddedNode:
         node.on_failed(self._on_failed)
         others = node.replica().raft.configuration.members - {self.id}
         if self.checks_peers and others and not (self.raft.peers or self.raft.addresses or self._transport):
-            await self.stop()
+            await uninterrupted(self._stop())
             raise ConfigError(
                 f"peers: the directory of {self.id} knows {', '.join(sorted(others))} as members too, and nothing says "
                 "how they are reached: name all members, as at the first start"
@@ -215,6 +221,16 @@ class EmbeddedNode:
         if self._exposed:
             log.warning("node=%s: insecure: %s: anybody who can connect can read and write all", self.id, self._exposed)
         return node
+
+    async def _undo_start(self, node: Node | None, port: Port | None, storage: Storage, machine: Machine) -> None:
+        """Release what a failed or cancelled start has opened."""
+        if node is not None:
+            await node.stop()
+        if port is not None:
+            port.close()
+        storage.close()
+        close_machines([machine])
+        await self._stop_http()
 
     def _open_storage(self) -> Storage:
         """Open the node's storage, or make it. Raises ConfigError if the settings about shards don't fit it."""
@@ -312,18 +328,28 @@ class EmbeddedNode:
         return self._addresses.peer_listen or self.raft.addresses.get(self.id, "")
 
     async def stop(self) -> None:
-        """Stop the node. Everything that was acknowledged is on its disk."""
-        if self._node is None:
-            return
-        self._is_started = False
-        _started.discard(self)
-        await self._node.stop()  # also when another call was cancelled while it stopped the node
-        await self._stop_http()
+        """Stop the node, even if the caller is cancelled. A start that is in progress finishes first."""
+        await self._lifecycle.finish(self._stop)
+
+    async def _stop(self) -> None:
+        """Stop the node. The caller holds the lifecycle lock."""
+        if self._has_lost_loop:
+            self.abandon()
+        elif self in _started:
+            self._is_started = False
+            await self.node.stop()
+            await self._stop_http()
+            _started.discard(self)
+
+    @property
+    def _has_lost_loop(self) -> bool:
+        """Whether the event loop of the last start has ended."""
+        return self._loop is not None and self._loop.is_closed()
 
     def abandon(self) -> None:
-        """Release the directory of a node whose event loop has ended, so that it can't be stopped any more."""
-        _started.discard(self)
-        if self._is_started:
+        """Release the directory of a node that can't be stopped because its event loop has ended."""
+        if self in _started:
+            _started.discard(self)
             self._is_started = False
             self.node.storage.close()
             close_machines([self._machine])

@@ -26,6 +26,7 @@ from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, U
 from aegis_replication.ids import CATALOG_GROUP, NodeId
 from aegis_replication.ids import node_id as make_node_id
 from aegis_replication.joining import is_vote_free
+from aegis_replication.lifecycle import LifecycleLock, uninterrupted
 from aegis_replication.loop_thread import LoopThread
 from aegis_replication.node import Node
 from aegis_replication.node.event_streams import BUFFER, EventStream
@@ -161,9 +162,9 @@ async def restore(
     with each other as `peers`.
 
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
-    backup is damaged.
+    backup is damaged. A cancellation takes effect after the restore has ended.
     """
-    return await asyncio.to_thread(
+    restoring = asyncio.to_thread(
         restore_backup,
         backup,
         path,
@@ -174,6 +175,7 @@ async def restore(
         nodes=nodes,
         same_cluster=same_cluster,
     )
+    return await uninterrupted(restoring)
 
 
 class Database(Client):
@@ -202,6 +204,7 @@ class Database(Client):
         self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet
         self._ended: asyncio.Future[NodeFailed | None]  # set when the node has ended; made by `start`
         self._is_closed = False
+        self._lifecycle = LifecycleLock()
 
     @property
     def node(self) -> Node:
@@ -237,25 +240,34 @@ class Database(Client):
         """Start the node, and return the database; `async with` does this.
 
         Raises StorageError if the directory can't be used, and ConfigError for settings that can't work or a database
-        that was closed.
+        that runs already or was closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
         """
-        if self._is_closed:
-            raise ConfigError("this database was closed: call open() for another one")
-        self._loop = asyncio.get_running_loop()
-        self._ended = self._loop.create_future()
+        async with self._lifecycle.held():
+            if self._is_closed:
+                raise ConfigError("this database was closed: call open() for another one")
+            if self._member.is_running:
+                raise ConfigError(f"node {self._member.id} runs already: use either start() or a with block, once")
+            loop = asyncio.get_running_loop()
+            if self._loop is not loop or self._ended.done():
+                self._loop, self._ended = loop, loop.create_future()
+            await self._start_node()
+            self._refuse(None)
+            if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
+                self._fail(failure)
+        return self
+
+    async def _start_node(self) -> None:
+        """Start the node, on its own thread if it has one."""
         if self._thread is None:
             await self._member.start()
-        else:
+            return
+        if not self._thread.is_alive:
             self._thread.start()
-            try:
-                await self._thread.run(self._member.start())
-            except BaseException:  # perhaps it was cancelled here when the node had just started there
-                await self._end_thread(self._thread)
-                raise
-        self._refuse(None)
-        if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
-            self._fail(failure)
-        return self
+        try:
+            await self._thread.run(self._member.start())
+        except BaseException:  # a cancellation may arrive here after the node has started there
+            await uninterrupted(self._stop_node())
+            raise
 
     def _on_node_failed(self, error: NodeFailed) -> None:
         """Fail all calls, on the event loop on which they wait. This is called on the node's own loop."""
@@ -270,31 +282,33 @@ class Database(Client):
             self._ended.set_result(error)
 
     async def close(self) -> None:
-        """Close the client and stop the node; `async with` does this. Everything acknowledged is on the node's disk."""
+        """Close the client and stop the node; `async with` does this. Everything acknowledged is on the node's disk.
+
+        A cancellation takes effect after the directory and the ports are released.
+        """
         self._is_closed = True
+        await self._lifecycle.finish(self._shut_down)
+
+    async def _shut_down(self) -> None:
+        """Close the client, stop the node, and wake `wait_failed`."""
         is_over = self._loop is not None and self._loop.is_closed()  # such as that of an earlier asyncio.run
-        if not is_over:
-            await super().close()
-        if self._thread is not None:
-            await self._end_thread(self._thread)
-        elif is_over:
-            self._member.abandon()
-        else:
-            await self._member.stop()
+        try:
+            if not is_over:
+                await super().close()
+        finally:
+            await self._stop_node()
         if self._loop is not None and not is_over and not self._ended.done():
             self._ended.set_result(None)
 
-    async def _end_thread(self, thread: LoopThread) -> None:
-        """Stop the node on its thread, then the thread, also if the caller is cancelled meanwhile."""
-        if thread.is_alive:
-            stopping = asyncio.ensure_future(thread.run(self._member.stop()))
+    async def _stop_node(self) -> None:
+        """Stop the node, and its own thread if it has one."""
+        if self._thread is None:
+            await self._member.stop()
+        elif self._thread.is_alive:
             try:
-                await asyncio.shield(stopping)
+                await self._thread.run(self._member.stop())
             finally:
-                if stopping.done():
-                    thread.stop()
-                else:
-                    stopping.add_done_callback(lambda _: thread.stop())
+                self._thread.stop()
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -404,11 +418,16 @@ class LocalCluster:
         await self.close()
 
     async def close(self) -> None:
-        """Close all clients and stop all nodes."""
-        for client in list(self._clients):
-            await client.close()
-        for member in self._members.values():
-            await member.stop()
+        """Close all clients and stop all nodes. A cancellation takes effect afterwards."""
+        await uninterrupted(self._shut_down())
+
+    async def _shut_down(self) -> None:
+        """Close all clients, then stop all nodes, even if some of these steps fail."""
+        async with contextlib.AsyncExitStack() as steps:  # runs them in reverse order
+            for name in reversed(self._members):
+                steps.push_async_callback(self.stop, name)
+            for client in self._clients:
+                steps.push_async_callback(client.close)
 
     # --- its parts ---
 
@@ -521,13 +540,17 @@ class LocalCluster:
 
     async def stop(self, node: NodeId) -> None:
         """Stop a node in good order. If it leads, the others elect another leader after an election timeout."""
-        await self._member(node).stop()
-        self._changed.set()
+        try:
+            await self._member(node).stop()
+        finally:
+            self._changed.set()
 
     async def kill(self, node: NodeId) -> None:
         """End a node at once, as `kill -9` does. Everything acknowledged is on its disk."""
-        await self._member(node).kill()
-        self._changed.set()
+        try:
+            await self._member(node).kill()
+        finally:
+            self._changed.set()
 
     def partition(self, *sides: Iterable[NodeId]) -> None:
         """Cut all connections between groups of nodes; `heal` restores them.

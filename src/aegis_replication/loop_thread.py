@@ -2,8 +2,9 @@
 
 import asyncio
 import os
+import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, TypeVar
 
 from aegis_replication.errors import OutcomeUnknown, Unavailable
@@ -19,19 +20,24 @@ class LoopThread:
 
     def __init__(self, name: str, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         self.loop: asyncio.AbstractEventLoop
+        self._name = name
         self._factory = loop_factory
         self._process = os.getpid()
         self._ready = threading.Event()
         self._stop: asyncio.Event
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread()  # replaced by each start
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread runs: not after `stop`, nor in a forked child."""
-        return self._thread.is_alive()
+        """Whether the thread runs: not after `stop`, in a forked child, or while the interpreter shuts down."""
+        return self._thread.is_alive() and not sys.is_finalizing()
 
     def start(self) -> None:
-        """Start the thread, and return when its loop runs."""
+        """Start the thread, and return when its loop runs. It may be started again after `stop`."""
+        if sys.is_finalizing():
+            raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
+        self._ready.clear()
+        self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
         self._ready.wait()
 
@@ -68,11 +74,16 @@ class LoopThread:
             raise
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work`, which closes something on the loop; do nothing in a forked child, which has no such thread."""
-        if self.is_alive:
-            self.call(work)
-        else:
+        """Run `work`, which closes something on the loop; do nothing if the thread isn't alive.
+
+        Finalizers may call this. On the loop's own thread, where the garbage collector may run them, it doesn't wait.
+        """
+        if not self.is_alive:
             work.close()
+        elif threading.current_thread() is self._thread:
+            asyncio.run_coroutine_threadsafe(work, self.loop)
+        else:
+            self.call(work)
 
     def call_function(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a plain function on the loop, and return its result."""
@@ -83,13 +94,12 @@ class LoopThread:
         return self.call(there())
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """Yield the items of an asynchronous generator, fetched many at a time."""
-        assert isinstance(items, AsyncGenerator), f"{items!r} can't be closed early"
-        try:
-            while taken := self.call(_take_some(items)):
-                yield from taken
-        finally:
-            self.call(items.aclose())
+        """Yield the items of an asynchronous generator, fetched many at a time.
+
+        If the iterator is dropped early, the event loop closes the generator, so no finalizer waits for the loop.
+        """
+        while taken := self.call(_take_some(items)):
+            yield from taken
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop, and await its result on the caller's loop."""
@@ -97,7 +107,7 @@ class LoopThread:
 
     def stop(self) -> None:
         """End the loop, and wait until it has ended."""
-        if self._thread.is_alive():
+        if self.is_alive:
             self.loop.call_soon_threadsafe(self._stop.set)
             self._thread.join()
 

@@ -112,8 +112,10 @@ class RaftNode:
 
     async def stop(self) -> None:
         """Stop taking part; everything acknowledged is on its disk. Calls that still wait get OutcomeUnknown."""
-        await self._member.stop()
-        self._changed.set()
+        try:
+            await self._member.stop()
+        finally:
+            self._changed.set()
 
     async def __aenter__(self) -> Self:
         await self.start()

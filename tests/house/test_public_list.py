@@ -3,6 +3,7 @@
 import ast
 import importlib.util
 import inspect
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -29,6 +30,29 @@ def test_each_public_name_loads() -> None:
 def test_an_unknown_name_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="has no attribute 'opne'"):
         aegis_replication.opne  # type: ignore[attr-defined]  # noqa: B018
+
+
+def test_both_apis_offer_the_same_names() -> None:
+    twins = {name for name in sync.__all__ if getattr(sync, name) is not getattr(aegis_replication, name)}
+    shared = [getattr(sync, name) for name in {*sync.__all__} - twins]
+
+    assert {*aegis_replication.__all__} - {*sync.__all__} == {
+        "__version__",
+        "Cluster",
+        "RaftNode",
+        "TransactionCoordinator",
+    }
+    assert {"Transaction", "WriteBatch", "ObjectHandle", "MachineProxy"} <= twins
+    assert [each for each in shared if any(map(inspect.iscoroutinefunction, [each, *vars(each).values()]))] == []
+    with pytest.raises(AttributeError, match="RaftNode has no blocking form"):
+        sync.RaftNode  # noqa: B018
+
+
+@pytest.mark.parametrize("page", ["client", "transactions", "objects"])
+def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
+    named = re.findall(r"`([A-Z]\w+)`", (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8"))
+
+    assert {name for name in named if hasattr(aegis_replication.errors, name)} - {*sync.__all__} == set()
 
 
 def test_type_checkers_are_told_the_same_list() -> None:
@@ -63,6 +87,7 @@ def test_the_blocking_api_is_up_to_date() -> None:
     [
         (sync.Client, client.Client),
         (sync.WriteBatch, batch.WriteBatch),
+        (sync.Transaction, aegis_replication.Transaction),
         (sync.Database, local.Database),
         (sync.LocalCluster, local.LocalCluster),
     ],

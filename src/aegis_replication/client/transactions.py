@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from copy import copy
 from random import Random
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -62,8 +63,9 @@ class Transaction:
     """Reads and writes of keys that happen at one point in time, or not at all. `db.transaction()` makes one.
 
         async with db.transaction() as tx:
-            if await tx.increment("stock", -1) >= 0:
-                await tx.put("order/17", "teapot")
+            if await tx.increment("stock", -1) < 0:
+                raise LookupError("sold out")
+            await tx.put("order/17", "teapot")
 
     The transaction is committed at the end of its block. If the block raises, nothing is written. Reads ask the cluster
     at once, and give the same again when repeated. Writes wait until the commit; reads of this transaction see them.
@@ -127,10 +129,13 @@ class Transaction:
         missing = [*dict.fromkeys(name for name in names if name not in self._read and name not in self._written)]
         if missing:
             self._require_room(len(missing))
+            attempt = self._tries
             try:
                 found = await self._get_many(missing, READINGS[QUORUM], self._time_left(), name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
+            if attempt != self._tries:
+                raise TransactionEnded(TransactionState.ABORTED.value)
             self._require_open()
             for name, item in zip(missing, found, strict=True):
                 self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
@@ -250,12 +255,22 @@ class Transaction:
         if self._state is TransactionState.PREPARING:
             self._state = TransactionState.ABORTED
 
-    async def restart_after(self, error: Exception) -> None:
-        """Make the transaction ready to run again, after a pause, if `error` is due to somebody else's write.
+    async def next_attempt(self, error: Exception) -> "Transaction":
+        """If another client's write caused `error`, pause and return a new transaction with the same deadline.
 
-        `transact` calls this; call it only in a loop of your own. An exception of the code that uses the transaction
-        counts, too, if something that the code had read was out of date. Raises `error` if it has another reason, if
-        the timeout leaves no time, and always after a commit, also after one of unknown outcome.
+        `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
+        threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
+        the transaction had read outdated values. Raises `error` if it has another cause, if the timeout leaves no time,
+        and always after a commit, including one of unknown outcome.
+        """
+        attempt = copy(self)
+        await attempt.restart_after(error)
+        return attempt
+
+    async def restart_after(self, error: Exception) -> None:
+        """Reopen this transaction under the conditions of `next_attempt`, which is the safer choice.
+
+        All tasks and threads of the failed attempt must have ended: their later writes would join the new attempt.
         """
         if self._state is not TransactionState.ABORTED:
             raise error

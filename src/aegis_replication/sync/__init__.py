@@ -6,7 +6,11 @@ with sync.connect("aegis://n1:7480,n2:7480") as db:
     db.put("greeting", "hello")
 """
 
+from typing import Any
+
+import aegis_replication
 from aegis_replication.sync.client import Client as Client
+from aegis_replication.sync.client import Transaction as Transaction
 from aegis_replication.sync.client import WriteBatch as WriteBatch
 from aegis_replication.sync.client import connect as connect
 from aegis_replication.sync.local import Database as Database
@@ -14,3 +18,20 @@ from aegis_replication.sync.local import LocalCluster as LocalCluster
 from aegis_replication.sync.local import open as open
 from aegis_replication.sync.local import restore as restore
 from aegis_replication.sync.machines import MachineProxy as MachineProxy
+from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+
+_ASYNC_ONLY = ("Cluster", "RaftNode", "TransactionCoordinator")
+
+__all__ = [name for name in aegis_replication.__all__ if name not in (*_ASYNC_ONLY, "__version__")]
+
+
+def __getattr__(name: str) -> Any:
+    """Return a name that both APIs share, such as an error class. `__init__.pyi` lists them for type checkers."""
+    if name in __all__:
+        return getattr(aegis_replication, name)
+    hint = f": {name} has no blocking form, use aegis_replication.{name} with await" if name in _ASYNC_ONLY else ""
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}")
+
+
+def __dir__() -> list[str]:
+    return sorted(__all__)

@@ -95,8 +95,9 @@ class Transaction:
     """Reads and writes of keys that happen at one point in time, or not at all. `db.transaction()` makes one.
 
         with db.transaction() as tx:
-            if tx.increment("stock", -1) >= 0:
-                tx.put("order/17", "teapot")
+            if tx.increment("stock", -1) < 0:
+                raise LookupError("sold out")
+            tx.put("order/17", "teapot")
 
     The transaction is committed at the end of its block. If the block raises, nothing is written. Reads ask the cluster
     at once, and give the same again when repeated. Writes wait until the commit; reads of this transaction see them.
@@ -175,12 +176,20 @@ class Transaction:
         """End the transaction without writing anything. Does nothing if it has ended already."""
         self._thread.call(self._inner.rollback())
 
-    def restart_after(self, error: Exception) -> None:
-        """Make the transaction ready to run again, after a pause, if `error` is due to somebody else's write.
+    def next_attempt(self, error: Exception) -> "Transaction":
+        """If another client's write caused `error`, pause and return a new transaction with the same deadline.
 
-        `transact` calls this; call it only in a loop of your own. An exception of the code that uses the transaction
-        counts, too, if something that the code had read was out of date. Raises `error` if it has another reason, if
-        the timeout leaves no time, and always after a commit, also after one of unknown outcome.
+        `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
+        threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
+        the transaction had read outdated values. Raises `error` if it has another cause, if the timeout leaves no time,
+        and always after a commit, including one of unknown outcome.
+        """
+        return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
+
+    def restart_after(self, error: Exception) -> None:
+        """Reopen this transaction under the conditions of `next_attempt`, which is the safer choice.
+
+        All tasks and threads of the failed attempt must have ended: their later writes would join the new attempt.
         """
         self._thread.call(self._inner.restart_after(error))
 
@@ -191,7 +200,8 @@ class Transaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
+        call = self._thread.call if error is None else self._thread.call_close
+        call(self._inner.__aexit__(kind, error, traceback))
 
 
 class Client(UsersClient, BackupClient):

@@ -71,7 +71,7 @@ class Database(Client):
         """Start the node, and return the database; `with` does this.
 
         Raises StorageError if the directory can't be used, and ConfigError for settings that can't work or a database
-        that was closed.
+        that runs already or was closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
         """
         self._thread.call(self._inner.start())
         return self

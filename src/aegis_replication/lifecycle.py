@@ -1,0 +1,54 @@
+"""Helpers that make starting and closing safe under cancellation and concurrent calls."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
+    """Run `work` to its end and return its result. If the caller is cancelled meanwhile, raise that afterwards.
+
+    With `asyncio.shield`, a cancelled caller would continue while `work` still holds a directory or a port.
+    """
+    task = asyncio.create_task(work)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from None if task.cancelled() else task.exception()
+    return task.result()
+
+
+class LifecycleLock:
+    """Serializes the starts and stops of an object that may be used by one event loop after another."""
+
+    __slots__ = ("_lock", "_loop")
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def held(self) -> asyncio.Lock:
+        """Return the lock of the running event loop, for `async with`."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._lock, self._loop = asyncio.Lock(), loop
+        return self._lock
+
+    async def finish(self, cleanup: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `cleanup` with the lock held, even if the caller is cancelled while it waits for either."""
+        lock = self.held()
+        try:
+            await lock.acquire()
+        except asyncio.CancelledError:
+            await uninterrupted(self.finish(cleanup))
+            raise
+        try:
+            await uninterrupted(cleanup())
+        finally:
+            lock.release()
