@@ -16,6 +16,7 @@ T = TypeVar("T")
 
 _files: set[int] = set()
 _actions: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
+_inherited: list[object] = []
 
 
 def hold_file(descriptor: int) -> None:
@@ -31,6 +32,11 @@ def release_file(descriptor: int) -> None:
 def in_children(owner: T, action: Callable[[T], None]) -> None:
     """Call `action(owner)` in each forked child, as long as `owner` lives."""
     _actions[owner] = action
+
+
+def keep_inherited(state: object) -> None:
+    """Keep a parent's `state` alive in this child: its finalizers would act on the parent's event loop."""
+    _inherited.append(state)
 
 
 def hold_socket(held: socket.socket) -> None:

@@ -75,6 +75,10 @@ SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
 FEATURES: Final = COMPARES_STATES | SERVES_OBJECTS | CHECKS_ACCESS
 """The bits that this program sets in `Hello.features`."""
 
+REPORTS_ORIGIN: Final = 1 << 7
+"""In a client's `features`: it takes an origin notice. In a client port's: origin 0 means "in no cluster yet"."""
+ORIGIN_NOTICE: Final = 2**64 - 2  # the request number of the unrequested reply in which a node reports its origin
+
 
 # `Hello.refusal_code`, by which the refused program may decide. The text beside it is for people.
 (
@@ -177,6 +181,11 @@ def with_introduction(own: Hello, introduction: Introduction) -> Hello:
     The commands stay as they are: a running program reads no others, and a transport may have had no room for them.
     """
     return msgspec.structs.replace(own, **{**_hello_fields(introduction), "commands": own.commands})
+
+
+def encode_origin_notice(origin: int) -> bytes:
+    """Return the packet that reports a node's origin to a client that connected before the node knew it."""
+    return encode_reply(ORIGIN_NOTICE, OK, origin.to_bytes(8, "little"))
 
 
 def read_introduction(hello: Hello) -> Introduction:

@@ -105,8 +105,8 @@ class Replicas:
     def __init__(self) -> None:
         self.asked: list[str] = []
 
-    async def read(self, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: str) -> bytes:
-        self.asked.append(at)
+    async def read(self, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: tuple[str, str]) -> bytes:
+        self.asked.append(at[1])
         return b""
 
 

@@ -51,7 +51,7 @@ async def die_before(cluster, kind):
     """Let a client add 1 to a and c, and die before its command of this kind arrives."""
     cluster.delays, db = (kind,), cluster.client()
     work = await begun(add(db, cluster.a, cluster.c))
-    await db._exchange.close()
+    db._exchange.close()
     await asyncio.gather(work, return_exceptions=True)
     cluster.delays = ()
 
@@ -309,7 +309,7 @@ async def test_a_lost_transaction_is_settled_once_per_client(cluster, db):
 async def test_a_dead_clients_queued_prepares_lock_nothing(cluster, db):
     cluster.delays, dying = (Commit,), cluster.client()
     work = await begun(asyncio.gather(*(add(dying, cluster.a, cluster.c) for _ in range(5)), return_exceptions=True))
-    await dying._exchange.close()
+    dying._exchange.close()
     await work
 
     await asyncio.sleep(1.2)

@@ -67,8 +67,8 @@ class Sender(Protocol):
     def stop(self) -> None:
         """Send nothing again: all calls are about to end."""
 
-    async def close(self) -> None:
-        """End all tasks and timers."""
+    def close(self) -> None:
+        """Cancel all timers."""
 
 
 class Call:

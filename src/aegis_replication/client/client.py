@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias  # noqa: TID251  # objects are imported at first use
@@ -11,6 +11,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.arguments import several
+from aegis_replication.client.address_book import AddressBook
 from aegis_replication.client.arguments import (
     LEADER,
     TIMEOUT_SECONDS,
@@ -30,18 +31,23 @@ from aegis_replication.client.calls import Refusal
 from aegis_replication.client.endpoints import parse_endpoints
 from aegis_replication.client.exchange import ASK_SECONDS, Exchange
 from aegis_replication.client.groups import Group
+from aegis_replication.client.identity import ClusterIdentity
 from aegis_replication.client.levels import Reading, check_writing, reading_of
-from aegis_replication.client.links import Dialer
+from aegis_replication.client.links import Connector, Dialer
+from aegis_replication.client.local_ports import CLIENT_HELLO
 from aegis_replication.client.locators import HomeLocator, ShardLocator
 from aegis_replication.client.machines import MachineProxy, marked
 from aegis_replication.client.replicas import Replicas
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.client.shards import Shards
-from aegis_replication.client.tokens import Login, LoginDialer
+from aegis_replication.client.statuses import NodeStatus as NodeStatus
+from aegis_replication.client.statuses import ask_statuses
+from aegis_replication.client.tokens import Login
 from aegis_replication.client.transactions import Transaction
 from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.client.users import UsersClient
-from aegis_replication.errors import AegisError, InvalidArgument, InvalidCommand
+from aegis_replication.errors import ConfigError, InvalidArgument, InvalidCommand
+from aegis_replication.forks import in_children, keep_inherited
 from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.management import (
     ManagementRequest,
@@ -76,7 +82,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.two_phase import parse_id
 from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
-from aegis_replication.transport.kinds import TransportKind, kind_of
+from aegis_replication.transport.kinds import TransportKind, check_kind, kind_of
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
 if TYPE_CHECKING:
@@ -85,30 +91,6 @@ if TYPE_CHECKING:
 
 NamesAndTypes: TypeAlias = list[tuple[str, str]]
 Found: TypeAlias = list[KeyValue | None]
-
-
-class NodeStatus(msgspec.Struct, frozen=True):
-    """What one node says of itself, or why it gave no answer. Returned by `Client.status`."""
-
-    address: str  # at which the node was asked
-    report: dict[str, Any] = {}  # all that the node says, as `aegis status -o json` prints it; empty after an error
-    error: str = ""  # why there is no report; "" when there is one
-
-    @property
-    def node(self) -> NodeId | None:
-        """The node's name, such as "n1"; None when it gave no answer."""
-        return self.report.get("node")
-
-    @property
-    def role(self) -> str:
-        """The node's role: "leader", "follower", "candidate" ...; "unreachable" when it gave no answer."""
-        group: dict[str, str] = next(iter(self.report.get("groups", {}).values()), {})
-        return group.get("role", "unreachable")
-
-    @property
-    def object_count(self) -> int:
-        """How many CRDT objects the node holds; 0 when it gave no answer."""
-        return int(self.report.get("objects", {}).get("count", 0))
 
 
 def connect(
@@ -147,9 +129,9 @@ class TcpDialer:
     def __init__(
         self, cluster: str = "", credentials: Credentials | None = None, *, kind: TransportKind = "tcp"
     ) -> None:
-        self._kind = kind
+        self.kind = kind
         self._credentials = credentials
-        self._hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
+        self._hello = msgspec.structs.replace(CLIENT_HELLO, cluster=cluster)
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to the node at `address`. Raises Unavailable, Refused or ProtocolError."""
@@ -160,7 +142,7 @@ class TcpDialer:
             on_replies=on_replies,
             on_lost=on_lost,
             credentials=self._credentials,
-            kind=self._kind,
+            kind=self.kind,
         )
 
 
@@ -189,7 +171,7 @@ class Client(UsersClient, BackupClient):
     * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: its
       `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
-    * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
+    * `Refused`: the nodes don't serve this client, and say why, or they belong to another cluster than at first.
     * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
     """
 
@@ -205,16 +187,40 @@ class Client(UsersClient, BackupClient):
     ) -> None:
         self._random = random or Random()
         self._login = login or Login()
-        dialer = LoginDialer(dialer, self._login)
-        self._exchange = Exchange(dialer, endpoints)
-        self._replicas = Replicas(dialer, self._random)
+        self._connector = Connector(dialer, ClusterIdentity(), self._login.log_in)
+        self._on_close = on_close
+        self._assemble(AddressBook(endpoints))
+        super().__init__(self._router, timeout=timeout)
+
+    def _assemble(self, addresses: AddressBook) -> None:
+        """Create the parts that belong to one process: connections, sessions and routes."""
+        self._exchange = Exchange(self._connector, addresses)
+        self._replicas = Replicas(self._connector, self._random)
         self._all_links = self._exchange.links, self._replicas.links
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
-        super().__init__(self._home.router, timeout=timeout)
+        self._router = self._home.router
         self._is_routed = False  # whether a node has said which shards there are
         self._shards: Shards | None = None  # None: the home group holds all keys
-        self._on_close = on_close
+        in_children(self, Client._on_forked)
+
+    def _on_forked(self) -> None:
+        """Give a forked child its own connections and sessions, unless the client's node runs in the parent."""
+        dialer = self._connector.dialer
+        if not isinstance(dialer, TcpDialer):
+            return
+        inherited = self._exchange
+        keep_inherited(vars(self).copy())
+        self._random = Random()
+        self._assemble(inherited.addresses)
+        self._exchange.is_closed = inherited.is_closed
+        self._exchange.consistency_level = inherited.consistency_level
+        if "_object_calls" in vars(self):  # existing handles refer to it
+            self._object_calls.attach(self._exchange)
+        try:
+            check_kind(dialer.kind, "transport")
+        except ConfigError as error:  # gRPC doesn't survive a fork
+            self._refuse(partial(ConfigError, str(error)))
 
     # --- one key ---
 
@@ -627,7 +633,7 @@ class Client(UsersClient, BackupClient):
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """If `node` is a member that answers and has objects, wait until another one has all its changes."""
-        nodes = await self.status(timeout=min(ASK_SECONDS, seconds_until(deadline) / 4))
+        nodes = await ask_statuses(self._exchange, seconds_until(deadline) / 4, is_adaptive=True)
         leaving = next((each for each in nodes if each.node == node and each.object_count), None)
         if leaving is None:
             return
@@ -707,36 +713,45 @@ class Client(UsersClient, BackupClient):
             for node in await db.status():
                 print(node.node or node.address, node.role, node.error)
 
-        A node that doesn't answer within `timeout` (1 second unless given) has an `error`; nothing is raised.
+        A node that doesn't answer within `timeout` has an `error`; nothing is raised. The default is 1 second plus time
+        for the node's distance, after up to 4 seconds for the client's first connection.
         """
-        seconds = ASK_SECONDS if timeout is None else seconds_of(timeout)
-        asked: dict[str, NodeStatus] = {}
-        while missing := [address for address in self._exchange.endpoints if address not in asked]:
-            for status in await asyncio.gather(*(self._status(address, seconds) for address in missing)):
-                asked[status.address] = status
-        return _once_each(asked.values())
-
-    async def _status(self, address: str, seconds: float) -> NodeStatus:
-        """Return the status of the node at `address`, or why it gave none."""
-        try:
-            _, report = await self._exchange.ask_status(address, seconds)
-        except AegisError as error:
-            return NodeStatus(address, error=str(error))
-        return NodeStatus(address, report)
+        seconds = max(self.timeout, ASK_SECONDS) if timeout is None else seconds_of(timeout)
+        return await ask_statuses(self._exchange, seconds, is_adaptive=timeout is None)
 
     async def close(self) -> None:
         """Close all connections; `async with` does it at its end.
 
         Calls that still wait raise OutcomeUnknown if they are writes on their way, and Unavailable or DeadlineExceeded
-        otherwise.
+        otherwise. Any event loop may close the client, and a cancelled `close` still closes it.
         """
-        if self._shards is not None:
-            await self._shards.close()
-        await self._replicas.close()
-        await self._exchange.close()
-        if self._on_close is not None:
-            on_close, self._on_close = self._on_close, None
-            await on_close()
+        exchange = self._exchange
+        try:
+            if not exchange.has_loop:
+                exchange.close()
+            elif exchange.loop is asyncio.get_running_loop():
+                await self._close_on_own_loop()
+            elif exchange.loop.is_running():
+                closing = asyncio.run_coroutine_threadsafe(self._close_on_own_loop(), exchange.loop)
+                await asyncio.shield(asyncio.wrap_future(closing))
+            else:
+                self._replicas.close()
+                exchange.close()
+        finally:
+            if self._on_close is not None:
+                on_close, self._on_close = self._on_close, None
+                await on_close()
+
+    async def _close_on_own_loop(self) -> None:
+        """Release the locks of the last transactions, close everything, and wait for the background tasks to end."""
+        try:
+            if self._shards is not None:
+                await self._shards.close()
+        finally:
+            self._replicas.close()
+            self._exchange.close()
+        await self._exchange.wait_closed()
+        await self._replicas.links.wait_closed()
 
     async def __aenter__(self) -> Self:
         return self
@@ -792,11 +807,3 @@ class Client(UsersClient, BackupClient):
         if self._shards is not None:
             return await self._shards.read(query, reading, seconds)
         return decode_result(type(query), await self._home.ask(query, reading, seconds))
-
-
-def _once_each(found: Iterable[NodeStatus]) -> tuple[NodeStatus, ...]:
-    """Return one status of each node, although it may have been asked at two addresses."""
-    by_node: dict[str, NodeStatus] = {}
-    for status in found:
-        by_node.setdefault(status.node or status.address, status)
-    return tuple(sorted(by_node.values(), key=lambda status: status.node or status.address))

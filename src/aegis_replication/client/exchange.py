@@ -6,13 +6,14 @@ An `Exchange` knows neither groups nor leaders. It sends a call to the node that
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.client.address_book import AddressBook
 from aegis_replication.client.calls import (
     OPEN_SESSION,
     UNLOGGED,
@@ -24,25 +25,27 @@ from aegis_replication.client.calls import (
     refused,
     unanswered,
 )
-from aegis_replication.client.endpoints import ENDPOINTS_MAX
-from aegis_replication.client.links import Dialer, Link, Links, ignore_error
+from aegis_replication.client.links import Connector, Link, Links, ignore_error
 from aegis_replication.consensus.introduction import CHECKS_ACCESS
 from aegis_replication.errors import (
+    AegisError,
     ChangeRefused,
     InvalidArgument,
     LimitExceeded,
     OutcomeUnknown,
     Overloaded,
+    Refused,
     Unavailable,
 )
 from aegis_replication.forks import belongs_to_parent, in_children
-from aegis_replication.ids import DATA_GROUP, GroupId, NodeId
-from aegis_replication.transport.addresses import is_unreachable
+from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+
+T = TypeVar("T")
 
 CALLS_MAX: Final = 100_000
 """So many calls may wait in one client; the next is refused with Overloaded."""
 
-ASK_SECONDS: Final = 1.0  # within which a node has to answer a question for its status
+ASK_SECONDS: Final = 1.0  # within which a node has to answer a question for its status, plus time for the distance
 CHECK_SECONDS: Final = 0.5  # between two looks for silent nodes, while calls wait
 SILENT_SECONDS: Final = 1.0  # after which a node that owes an answer is asked for a sign of life ...
 LOST_SECONDS: Final = 2.0  # ... and after so many more its connection is given up
@@ -56,16 +59,18 @@ class Exchange:
     Belongs to the event loop of its first call.
     """
 
-    def __init__(self, dialer: Dialer, endpoints: Iterable[str]) -> None:
-        self.endpoints = list(endpoints)  # addresses of all known nodes; grows as nodes name others
-        self.links = Links(dialer, self._on_replies, self._on_lost)
+    def __init__(self, connector: Connector, addresses: AddressBook) -> None:
+        self.addresses = addresses
+        self.endpoints = addresses.endpoints
         self.senders: list[Sender] = []  # told when a connection is lost
         self.calls: dict[int, Call] = {}  # all that have not ended, by number, the oldest first
+        self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # of calls that name none, as the nodes are configured; "" until one has said it
         self.session_prefix = b""  # with which the sessions of this client's user begin, once a node has said it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
-        self._has_loop = False
+        self.has_loop = False  # whether a call of this process has set `loop`
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._next_number = 1
         self._refusal: Refusal | None = None  # makes the error of every call, while the client can't be used
         self._after_ended: dict[Callable[[], None], None] = {}  # each is called once, after the next calls have ended
@@ -76,6 +81,14 @@ class Exchange:
     def _on_forked(self) -> None:
         """Refuse all calls in a forked child: the connections belong to its parent."""
         self._refusal = partial(belongs_to_parent, os.getppid())
+        self.has_loop = False
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        """Run `work` in a background task that `close` cancels. A caller's task must not await the result."""
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     # --- one call ---
 
@@ -84,9 +97,9 @@ class Exchange:
         if self._refusal is not None:
             raise self._refusal()
         running = asyncio.get_running_loop()
-        if not self._has_loop:
+        if not self.has_loop:
             self.loop = running
-            self._has_loop = True
+            self.has_loop = True
         elif self.loop is not running:
             raise InvalidArgument("this client was used on another event loop before: make one for each loop")
         if self.is_closed:
@@ -194,6 +207,8 @@ class Exchange:
             number, status, body = wire.decode_reply(packet)
             call = calls.get(number)
             if call is None or call.link is not link:
+                if number == wire.ORIGIN_NOTICE:
+                    self.links.on_origin_notice(link, body)
                 continue  # it has ended, or was sent to another node since
             sender = call.sender
             if sender is not None and number == sender.patience.timed_call:
@@ -237,50 +252,76 @@ class Exchange:
 
     # --- what nodes say of themselves ---
 
+    def ask_seconds(self, address: str) -> float:
+        """Return the time within which the node at `address` has to answer a simple question."""
+        return ASK_SECONDS + self.links.travel_seconds(address)
+
     async def ask_node(
-        self, address: str, kind: int, group: GroupId, body: bytes, what: str, timeout: float = ASK_SECONDS
+        self,
+        address: str,
+        kind: int,
+        group: GroupId,
+        body: bytes,
+        what: str,
+        timeout: float | None = None,
+        *,
+        allow_unverified: bool = False,
     ) -> tuple[Link, bytes]:
         """Ask the node at `address` once for `what`; return the connection to it, and the body of its answer.
 
         Raises Unavailable, also in the form Declined; DeadlineExceeded, Refused or ProtocolError.
         """
+        timeout = self.ask_seconds(address) if timeout is None else timeout
         call = self.new_call(None, kind, f"{what} of {address}", body, timeout, is_internal=True)
         try:
-            link = await self.links.get(address, timeout)
+            link = await self.links.get(address, timeout, allow_unverified=allow_unverified)
             self.send(call, link, group)
             return link, await call.future
         finally:
             self.end(call)
             ignore_error(call.future)
 
-    async def ask_status(self, address: str, timeout: float = ASK_SECONDS) -> tuple[Link, dict[str, Any]]:
+    async def ask_status(
+        self, address: str, timeout: float | None = None, *, allow_unverified: bool = False
+    ) -> tuple[Link, dict[str, Any]]:
         """Return the connection to the node at `address`, and the node's status. Raises what `ask_node` raises.
 
         The cluster's default level and the addresses of its nodes are noted.
         """
-        link, body = await self.ask_node(address, wire.STATUS, DATA_GROUP, b"", "status", timeout)
+        link, body = await self.ask_node(
+            address, wire.STATUS, DATA_GROUP, b"", "status", timeout, allow_unverified=allow_unverified
+        )
         report: dict[str, Any] = msgspec.msgpack.decode(body)
-        self.consistency_level = report.get("consistency_level", "quorum")
-        self.add_endpoints(known_addresses(report).values())
+        if self.links.has(link) and not link.is_unverified:
+            self.consistency_level = report.get("consistency_level", "quorum")
+            home = CATALOG_GROUP if self.links.is_sharded else DATA_GROUP
+            self.addresses.note_status(report, home, self.links.addresses().values())
         return link, report
-
-    def add_endpoints(self, addresses: Iterable[str]) -> None:
-        """Note addresses of nodes; of too many, the oldest are dropped."""
-        new = [address for address in addresses if address not in self.endpoints]
-        self.endpoints[:] = [*self.endpoints, *new][-ENDPOINTS_MAX:]
 
     async def learn_consistency_level(self, timeout: float) -> str:
         """Return the level of calls that name none, as the first node says that answers; "quorum" if none does."""
-        asking = {asyncio.create_task(self.ask_status(each, min(timeout, ASK_SECONDS))) for each in self.endpoints}
+        await self._until_one_succeeds(lambda at: self.ask_status(at, min(timeout, self.ask_seconds(at))))
+        return self.consistency_level or "quorum"
+
+    async def wait_connected(self, timeout: float) -> None:
+        """Wait until some node is connected, every attempt has failed, or `timeout` seconds have passed."""
+        if not self.links.all():
+            await self._until_one_succeeds(partial(self.links.get, timeout=timeout))
+
+    async def _until_one_succeeds(self, ask: Callable[[str], Coroutine[Any, Any, Any]]) -> None:
+        """Run `ask` for all endpoints at once, until one has succeeded or all have failed."""
+        self.check_usable()
+        asking = {self.spawn(ask(address)) for address in self.endpoints}
+        for task in asking:
+            task.add_done_callback(ignore_error)
         try:
-            while asking and not self.consistency_level:
+            while asking:
                 done, asking = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    ignore_error(task)
+                if any(not task.cancelled() and task.exception() is None for task in done):
+                    return
         finally:
             for task in asking:
                 task.cancel()
-        return self.consistency_level or "quorum"
 
     # --- time ---
 
@@ -297,7 +338,7 @@ class Exchange:
         now = self.loop.time()
         due = [call for call in self.calls.values() if call.deadline <= now]
         for call in due:
-            self.fail(call, unanswered(call, "timed out"))
+            self.fail(call, self._timeout_error(call))
         if due:
             self._on_calls_ended()
         for link in dict.fromkeys(call.link for call in self.calls.values() if call.sender is not None):
@@ -306,6 +347,14 @@ class Exchange:
         if self.calls:
             self._set_timer(min(now + CHECK_SECONDS, *(call.deadline for call in self.calls.values())))
 
+    def _timeout_error(self, call: Call) -> AegisError:
+        """Return the error of a call whose time is up. If another cluster has replaced the client's, it is Refused."""
+        error = unanswered(call, "timed out")
+        is_callers = call.sender is not None and call.asked is not OPEN_SESSION
+        if is_callers and isinstance(error, Unavailable) and (why := self.links.replacement):
+            return Refused(f"{call.what}: {why}")
+        return error
+
     def _check_alive(self, link: Link, now: float) -> None:
         """Ask a node that owes an answer for a sign of life, or give it up: a stopped process keeps its connections."""
         if link.asked_at is None:
@@ -313,13 +362,7 @@ class Exchange:
                 link.asked_at = now
                 link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _SIGN_OF_LIFE, b""))
         elif now - link.asked_at >= LOST_SECONDS:
-            self.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
-
-    def drop(self, link: Link, reason: str) -> None:
-        """Give up the connection to a silent node, unless it has ended."""
-        if self.links.has(link):
-            link.connection.close()
-            self._on_lost(link, reason)
+            self.links.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
 
     # --- the end ---
 
@@ -333,23 +376,24 @@ class Exchange:
         for call in [*self.calls.values()]:
             self.fail(call, refused(call, refusal()))
 
-    async def close(self) -> None:
-        """End all calls and close all connections. Writes on their way have an unknown outcome, others no effect."""
-        if self.is_closed:
+    def close(self) -> None:
+        """End all calls, tasks and connections. Writes on their way have an unknown outcome, others no effect."""
+        was_open, self.is_closed = not self.is_closed, True
+        if not (was_open and self.has_loop):
             return
-        self.is_closed = True
-        if not self._has_loop:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        for sender in self.senders:
-            await sender.close()
-        for call in [*self.calls.values()]:
-            self.fail(call, unanswered(call, "the client was closed"))
-        await self.links.close()
+        if not self.loop.is_closed():
+            if self._timer is not None:
+                self._timer.cancel()
+            for sender in self.senders:
+                sender.close()
+            for task in self._tasks:
+                task.cancel()
+            for call in [*self.calls.values()]:
+                self.fail(call, unanswered(call, "the client was closed"))
+        self.links.close()
 
-
-def known_addresses(report: dict[str, Any]) -> dict[NodeId, str]:
-    """Return where clients can connect to the other nodes, by a node's status."""
-    addresses: dict[NodeId, str] = report.get("addresses", {})
-    return {node: address for node, address in addresses.items() if not is_unreachable(address)}
+    async def wait_closed(self) -> None:
+        """Wait until the tasks and connections that `close` has stopped have ended."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        await self.links.wait_closed()

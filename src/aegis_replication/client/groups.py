@@ -78,6 +78,7 @@ class Group:
             level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
             reading = READINGS[level]
         if reading.staleness_ms is not None:
+            self._exchange.check_usable()
             return await self._read_replica(name or describe(query), encode_query(query), reading.staleness_ms, seconds)
         call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
         self.router.send(call)

@@ -38,7 +38,6 @@ class Leadership:
         "_exchange",
         "_hint",
         "_learn_due",
-        "_learning",
         "_locator",
         "_on_successor",
         "_random",
@@ -76,7 +75,6 @@ class Leadership:
         self._timer: asyncio.TimerHandle | None = None
         self._successor_search: asyncio.Task[None] | None = None
         self._learn_due = inf  # set at the first call: whoever found the leader has just been told
-        self._learning: asyncio.Task[None] | None = None
 
     # --- without a leader ---
 
@@ -133,7 +131,7 @@ class Leadership:
         Once one has answered, those that are silent are waited for only as long as the trouble lasts already.
         """
         candidates = self._locator.candidates(failures)
-        asking = {self._exchange.loop.create_task(self._ask(address, candidates)) for address in candidates}
+        asking = {self._exchange.spawn(self._ask(address, candidates)) for address in candidates}
         pending, errors, said, seconds = asking, list[AegisError](), list[str](), None
         try:
             while pending:
@@ -149,7 +147,7 @@ class Leadership:
                     if link is not None:
                         return link, term
                     said = [max([*said, self.trouble], key=len)]  # with a reason, if one of them gave any
-                    seconds = min(ASK_SECONDS, ANSWER_FIRST_SECONDS * 2 ** min(failures, 10))
+                    seconds = ANSWER_FIRST_SECONDS * 2 ** min(failures, 10)
         finally:
             for task in asking:
                 task.cancel()
@@ -204,7 +202,7 @@ class Leadership:
             if due <= now:
                 due = now + patience.seconds
                 if self._successor_search is None or self._successor_search.done():
-                    self._successor_search = exchange.loop.create_task(self._find_successor(leader))
+                    self._successor_search = exchange.spawn(self._find_successor(leader))
         self._check_at(due)
 
     async def _find_successor(self, leader: Link) -> None:
@@ -218,7 +216,7 @@ class Leadership:
         asking: set[asyncio.Task[None]] = set()
         try:
             for address in cycle(others):
-                task = exchange.loop.create_task(self._ask_for_successor(address, leader, found))
+                task = exchange.spawn(self._ask_for_successor(address, leader, found))
                 asking.add(task)
                 task.add_done_callback(asking.discard)
                 await asyncio.wait({found}, timeout=pause)
@@ -259,13 +257,9 @@ class Leadership:
         """Find out now and then which nodes there are, while a leader is in use."""
         if now >= self._learn_due:
             self._learn_due = now + LEARN_SECONDS
-            self._learning = self._exchange.loop.create_task(self._locator.learn_nodes(leader))
+            self._exchange.spawn(self._locator.learn_nodes(leader))
 
-    async def close(self) -> None:
-        """End all tasks and timers."""
+    def close(self) -> None:
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
-        for task in (self._successor_search, self._learning):
-            if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)

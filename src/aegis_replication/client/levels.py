@@ -90,7 +90,7 @@ class Voters:
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
         reads = {
-            node: asyncio.ensure_future(self._read(what, query, 0, seconds_until(deadline), at=address))
+            node: asyncio.ensure_future(self._read(what, query, 0, seconds_until(deadline), at=(node, address)))
             for node, address in voters.items()
         }
         try:

@@ -10,7 +10,7 @@ from aegis_replication.errors import LimitExceeded, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
 from aegis_replication.transport.memory_clients import MemoryClientPort
 
-CLIENT_HELLO: Final = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST)
+CLIENT_HELLO: Final = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, features=wire.REPORTS_ORIGIN)
 
 
 class LocalPort:
@@ -84,6 +84,7 @@ class _CrossingConnection:
             raise Unavailable(
                 f"{self.hello.node} gave no answer within {timeout:g} s: its event loop is busy"
             ) from None
+        self.hello = self._far.hello
         return self
 
     def send(self, packet: bytes) -> None:

@@ -5,8 +5,9 @@ from typing import Final, NamedTuple, Protocol
 
 from aegis_replication import wire
 from aegis_replication.admin import Members, decode_members, encode_admin
+from aegis_replication.client.address_book import known_addresses
 from aegis_replication.client.calls import Declined, named_leader, why_leaderless
-from aegis_replication.client.exchange import Exchange, known_addresses
+from aegis_replication.client.exchange import Exchange
 from aegis_replication.client.links import Link
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.errors import AegisError

@@ -2,15 +2,15 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.client.address_book import known_addresses
 from aegis_replication.client.calls import Declined
-from aegis_replication.client.exchange import ASK_SECONDS, CALLS_MAX, Exchange, known_addresses
+from aegis_replication.client.exchange import ASK_SECONDS, CALLS_MAX, Exchange
 from aegis_replication.client.links import Link, ignore_error
 from aegis_replication.client.session import Session
 from aegis_replication.errors import (
@@ -58,12 +58,21 @@ class ObjectCalls:
     """The calls of one client about objects. Each goes to `node`, or without one to the node that served the last."""
 
     def __init__(self, exchange: Exchange) -> None:
-        self._exchange = exchange
+        self.last_node: NodeId = ""  # that served the call which returned last
         self._address = ""  # of the node in use; "": the first that the client was given
-        self._addresses: dict[NodeId, str] = {}  # of nodes that calls have named
-        self._lanes: dict[str, _Lane] = {}  # by address
-        self._count = 0  # of calls that haven't ended
+        self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them
         self._known: dict[tuple[str, str], Marks] = {}  # by name and type: the changes that were seen or made
+        self.attach(exchange)
+
+    def attach(self, exchange: Exchange) -> None:
+        """Send calls through `exchange` from now on, in new sessions."""
+        self._exchange = exchange
+        self._lanes: dict[NodeId, _Lane] = {}
+        self._count = 0  # of calls that haven't ended
+
+    def ask_seconds(self, address: str) -> float:
+        """Return the time within which the node at `address` has to answer a simple question."""
+        return self._exchange.ask_seconds(address)
 
     @property
     def address(self) -> str:
@@ -135,9 +144,10 @@ class ObjectCalls:
                 exchange.check_usable()
                 address = self.address
                 try:
-                    if node is not None:
-                        address = await self._address_of(node, deadline)
-                    return await attempt(await self._link(address, deadline))
+                    link = await (self._link(address, deadline) if node is None else self._link_to(node, deadline))
+                    answer = await attempt(link)
+                    self.last_node = link.node
+                    return answer
                 except Declined as error:
                     trouble = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
                     stays = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
@@ -146,6 +156,7 @@ class ObjectCalls:
                     self._addresses.pop(node or "", None)
                 except (IncompatibleVersion, Refused, ProtocolError) as error:
                     unfit.add(address)
+                    self._addresses.pop(node or "", None)
                     if node is not None or unfit.issuperset(exchange.endpoints):
                         raise
                     trouble, stays = error, False
@@ -153,6 +164,8 @@ class ObjectCalls:
                     self._leave(address)
                 failures += 1
                 if not await _pause(failures, deadline):
+                    if unfit and (why := exchange.links.replacement):
+                        raise Refused(f"{what}: {why}")
                     raise refusal or trouble
         finally:
             self._count -= 1
@@ -163,20 +176,36 @@ class ObjectCalls:
         if address == self.address:
             self._address = known[(known.index(address) + 1) % len(known) if address in known else 0]
 
-    async def _address_of(self, node: str, deadline: float) -> str:
-        """Return the address of a node. Raises Unavailable if no node that answers knows it."""
+    async def _link_to(self, node: str, deadline: float) -> Link:
+        """Return the connection to the node with the name or address `node`. Raises Unavailable if another answers."""
+        if node in self._exchange.endpoints:
+            return await self._link(node, deadline)
+        link = await self._link(self._address_of(node) or await self._find(node, deadline), deadline)
+        link.check_node(node)
+        return link
+
+    def _address_of(self, node: NodeId) -> str | None:
+        """Return the address of an open connection to `node`, or else its advertised address if that is known."""
+        return self._exchange.links.addresses().get(node) or self._addresses.get(node)
+
+    async def _find(self, node: NodeId, deadline: float) -> str:
+        """Ask one node after another for the address of `node`. Raises Refused if all refuse, or else Unavailable."""
         exchange = self._exchange
-        if node in exchange.endpoints:
-            return node
-        for address in () if node in self._addresses else [*exchange.endpoints]:
-            with suppress(Unavailable, DeadlineExceeded):
-                _, report = await exchange.ask_status(address, _left(deadline, ASK_SECONDS))
-                self._addresses |= known_addresses(report) | exchange.links.addresses()
-            if node in self._addresses:
-                break
-        if node not in self._addresses:
-            raise Unavailable(f"no node that answers knows where {node!r} is: check the name with status()")
-        return self._addresses[node]
+        endpoints, refusals = [*exchange.endpoints], []
+        for address in endpoints:
+            try:
+                _, report = await exchange.ask_status(address, _left(deadline, exchange.ask_seconds(address)))
+            except (Refused, ProtocolError) as error:
+                refusals.append(error)
+            except (Unavailable, DeadlineExceeded):
+                pass
+            else:
+                self._addresses |= known_addresses(report)
+            if found := self._address_of(node):
+                return found
+        if len(refusals) == len(endpoints):
+            raise refusals[0]
+        raise Unavailable(f"no node that answers knows where {node!r} is: check the name with status()")
 
     async def _link(self, address: str, deadline: float) -> Link:
         """Return the connection to a node. Raises IncompatibleVersion if its program has no objects."""
@@ -206,7 +235,7 @@ class ObjectCalls:
             raise ProtocolError(f"{what}: malformed answer of {link.address}: {error}") from None
         except DeadlineExceeded:
             if seconds >= ANSWER_SECONDS and link.heard_at <= call.begun_at:
-                exchange.drop(link, f"{link.address} gave no answer for {seconds:.1f} s")
+                exchange.links.drop(link, f"{link.address} gave no answer for {seconds:.1f} s")
             raise
         finally:
             exchange.end(call)
@@ -214,7 +243,7 @@ class ObjectCalls:
 
     async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
         """Give an update its place in the session with a node, and send it there."""
-        lane = self._lanes.get(link.address) or self._lanes.setdefault(link.address, _Lane())
+        lane = self._lanes.get(link.node) or self._lanes.setdefault(link.node, _Lane())
         if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_room):
             try:
                 async with asyncio.timeout_at(deadline), lane.entrance:
@@ -249,7 +278,8 @@ class ObjectCalls:
             try:
                 if failures:
                     self._exchange.check_usable()
-                    link = await self._link(link.address, deadline)
+                    again = await self._link(link.address, deadline)
+                    link = again if again.node == link.node else await self._link_to(link.node, deadline)
                 return await self._ask(what, update, deadline, link)
             except Declined as error:
                 if error.status == wire.SESSION_EXPIRED:

@@ -17,7 +17,6 @@ from aegis_replication.objects.records import Piece
 from aegis_replication.objects.requests import WAIT_MS_MAX, Export, Import, Leave, Wait
 
 _MERGED_BYTES_PER_SECOND: Final = 100_000  # by a slow node
-_ASK_SECONDS: Final = 1.0  # for each question of a hand-over
 
 
 async def export_objects(calls: ObjectCalls, consistency: str, node: str | None, seconds: float) -> bytes:
@@ -26,7 +25,7 @@ async def export_objects(calls: ObjectCalls, consistency: str, node: str | None,
     gathered = Wait("", "", "gathered", level_of(consistency), {}, WAIT_MS_MAX)
     await calls.reach(what, gathered, node_of(node), now() + seconds)
     if node is None:  # other calls may have made the client change its node meanwhile
-        return await export_objects(calls, consistency, calls.address, seconds)
+        return await export_objects(calls, consistency, calls.last_node, seconds)
     pieces: list[Piece] = []
     while not pieces or pieces[-1].seen is None:
         answer = await calls.read(what, Export("", transfer, len(pieces)), node, now() + seconds)
@@ -46,7 +45,7 @@ async def import_objects(calls: ObjectCalls, export: bytes, consistency: str, no
         if piece.seen is not None:
             seconds += len(export) / _MERGED_BYTES_PER_SECOND
         await calls.read(what, Import("", transfer, piece), node, now() + seconds)
-        node = node or calls.address
+        node = node or calls.last_node
     await calls.reach(what, spread, node, now() + seconds)
     return count_objects(pieces)
 
@@ -56,9 +55,10 @@ async def hand_over_objects(calls: ObjectCalls, node: NodeId, address: str, othe
     what, now = f"hand over the objects of {node}", asyncio.get_running_loop().time
     for other in cycle(others):
         with suppress(Unavailable, DeadlineExceeded):
-            left = await calls.read(what, Leave(""), address, min(deadline, now() + _ASK_SECONDS))
+            left = await calls.read(what, Leave(""), address, min(deadline, now() + calls.ask_seconds(address)))
             arrived = Wait("", "", "spread", "one", left.marks, WAIT_MS_MAX)
-            if (await calls.read(what, arrived, other, min(deadline, now() + _ASK_SECONDS))).result is None:
+            due = min(deadline, now() + calls.ask_seconds(other))
+            if (await calls.read(what, arrived, other, due)).result is None:
                 return
         if now() >= deadline:
             break

@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication import wire
 from aegis_replication.client.calls import Refusal, ShardSplit, final_error, reply_text
-from aegis_replication.client.links import Dialer, Link, Links
+from aegis_replication.client.links import Connector, Link, Links
 from aegis_replication.client.locators import Locator
 from aegis_replication.errors import (
     AegisError,
@@ -17,7 +17,7 @@ from aegis_replication.errors import (
     Refused,
     Unavailable,
 )
-from aegis_replication.ids import GroupId
+from aegis_replication.ids import GroupId, NodeId
 
 READS_MAX: Final = 100_000
 """So many reads may wait in one client; the next is refused with Overloaded."""
@@ -34,10 +34,10 @@ Answer = tuple[int, bytes]  # status and body
 class Replicas:
     """Asks one replica of each group, and stays with it until it can't answer; then it asks another one."""
 
-    def __init__(self, dialer: Dialer, random: Random) -> None:
+    def __init__(self, connector: Connector, random: Random) -> None:
         self._random = random
-        self.links = Links(dialer, self._on_replies, self._on_lost)
         self._waiting: dict[int, tuple[Link, asyncio.Future[Answer]]] = {}  # by request number
+        self.links = Links(connector, self._waiting, self._on_replies, self._on_lost)
         self._next_number = 1
         self._chosen: dict[GroupId, str] = {}  # the address that is asked, drawn at the group's first read
         self._refusal: Refusal | None = None  # makes the error of every read, while the client can't be used
@@ -52,9 +52,16 @@ class Replicas:
                     future.set_exception(refusal())
 
     async def read(
-        self, locator: Locator, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: str | None = None
+        self,
+        locator: Locator,
+        what: str,
+        query: bytes,
+        staleness_ms: int,
+        timeout: float,
+        *,
+        at: tuple[NodeId, str] | None = None,
     ) -> bytes:
-        """Return the answer to `query` in the group of `locator`, by the node at address `at`, or by any replica.
+        """Return the answer to `query` in the group of `locator`, by any replica or the node and address `at`.
 
         Raises DeadlineExceeded or Unavailable, with `what` was asked, when no replica could answer in time; Overloaded
         when too many reads wait; and the error that the state machine answered with.
@@ -67,19 +74,25 @@ class Replicas:
         deadline = loop.time() + timeout
         body = locator.generation + wire.encode_read(staleness_ms, query)
         trouble, attempts, was_sent = "no node has answered yet", 0, False
+        refusing: set[str] = set()
         while (left := deadline - loop.time()) > 0:
             if self._refusal is not None:
                 raise self._refusal()
             if self._is_closed:
                 raise Unavailable("this client is closed: make a new one")
-            address = self._choose(locator) if at is None else at
+            address = self._choose(locator) if at is None else self.links.addresses().get(*at)
             try:
                 link = await self.links.get(address, min(left, CONNECT_SECONDS))
+                if at is not None:
+                    link.check_node(at[0])
                 was_sent = True
-                seconds = min(deadline - loop.time(), ANSWER_SECONDS)
+                seconds = min(deadline - loop.time(), ANSWER_SECONDS + self.links.travel_seconds(address))
                 status, answer = await self._ask(link, locator.group, body, seconds)
-            except (Refused, ProtocolError):
-                raise
+            except (Refused, ProtocolError) as error:
+                refusing.add(address)
+                if at is not None or refusing.issuperset(locator.candidates(0)):
+                    raise
+                trouble = str(error)
             except AegisError as error:
                 trouble = str(error)
             else:
@@ -93,6 +106,8 @@ class Replicas:
             attempts += 1
             pause = PAUSE_SECONDS * min(attempts, 8) * self._random.uniform(0.5, 1.0)
             await asyncio.sleep(min(pause, max(deadline - loop.time(), 0.0)))
+        if refusing and (why := self.links.replacement):
+            raise Refused(f"{what}: {why}")
         text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{trouble}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
@@ -131,6 +146,8 @@ class Replicas:
             waiting = self._waiting.get(number)
             if waiting is not None and not waiting[1].done():
                 waiting[1].set_result((status, body))
+            elif number == wire.ORIGIN_NOTICE:
+                self.links.on_origin_notice(link, body)
 
     def _on_lost(self, link: Link, reason: str) -> None:
         """Fail the reads that wait for an answer by a connection that has ended."""
@@ -139,10 +156,10 @@ class Replicas:
             if asked is link and not future.done():
                 future.set_exception(Unavailable(reason))
 
-    async def close(self) -> None:
+    def close(self) -> None:
         """Close all connections. Reads that wait raise Unavailable."""
         self._is_closed = True
         for _, future in self._waiting.values():
-            if not future.done():
+            if not future.done() and not future.get_loop().is_closed():
                 future.set_exception(Unavailable("the client was closed"))
-        await self.links.close()
+        self.links.close()

@@ -144,7 +144,7 @@ class Router:
         if self._leadership.leader is not None:
             self._send_all()
         elif self._search is None or self._search.done():
-            self._search = self._exchange.loop.create_task(self._find_leader())
+            self._search = self._exchange.spawn(self._find_leader())
 
     def _send_all(self) -> None:
         """Send the leader all calls that wait; only the first of them after calls found no room."""
@@ -209,11 +209,8 @@ class Router:
             self._search.cancel()
         self._waiting.clear()
 
-    async def close(self) -> None:
-        """End all tasks and timers."""
+    def close(self) -> None:
+        """Cancel all timers."""
         if self._pause is not None:
             self._pause.cancel()
-        if self._search is not None:
-            self._search.cancel()
-            await asyncio.gather(self._search, return_exceptions=True)
-        await self._leadership.close()
+        self._leadership.close()

@@ -57,7 +57,7 @@ class RouteTable:
         loop = self._exchange.loop
         is_idle = self._fetching is None or self._fetching.done()
         if is_idle and loop.time() >= self._fetched_at + age_seconds and not self._exchange.is_closed:
-            self._fetching = loop.create_task(self._fetch_for_all())
+            self._fetching = self._exchange.spawn(self._fetch_for_all())
 
     def voter_addresses(self, shard: GroupId) -> list[str]:
         """Return the known addresses of the nodes that should hold `shard`. One in use goes before an announced one."""
@@ -113,7 +113,7 @@ class RouteTable:
         try:
             while left or asking:
                 if left:
-                    task = asyncio.create_task(ask(left.pop(0)))
+                    task = self._exchange.spawn(ask(left.pop(0)))
                     task.add_done_callback(ignore_error)
                     asking.add(task)
                 if left and not next_seconds:
@@ -158,7 +158,7 @@ class RouteTable:
             self.map, self._revision = found, routes.revision
         reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
         self._addresses |= reachable
-        self._exchange.add_endpoints(reachable.values())
+        self._exchange.addresses.add(reachable)
 
     # --- as a Sender ---
 
@@ -179,11 +179,8 @@ class RouteTable:
         """Forget the calls that wait: they are about to end."""
         self._waiting.clear()
 
-    async def close(self) -> None:
-        """Stop fetching."""
-        if self._fetching is not None:
-            self._fetching.cancel()
-            await asyncio.gather(self._fetching, return_exceptions=True)
+    def close(self) -> None:
+        """Do nothing: this sender has no timers."""
 
 
 def _are_of_one_cluster(one: ShardMap, other: ShardMap) -> bool:

@@ -144,7 +144,7 @@ class ShardBackup:
 
     async def _ask(self, address: str, request: BackupRequest, result: Any) -> Any:
         """Send one node a request, and return its answer as a value of the type `result`."""
-        seconds = {Find: ASK_SECONDS, Release: ASK_SECONDS, Read: self._seconds}.get(type(request), PAUSE_MS_MAX / 1000)
+        seconds = {Find: None, Release: None, Read: self._seconds}.get(type(request), PAUSE_MS_MAX / 1000)
         body = msgspec.msgpack.encode(request)
         _, answer = await self._exchange.ask_node(address, wire.SHARD_BACKUP, CATALOG_GROUP, body, "backup", seconds)
         try:

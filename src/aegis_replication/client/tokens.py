@@ -8,11 +8,11 @@ from typing import Final
 
 from aegis_replication import wire
 from aegis_replication.access import token_bytes
-from aegis_replication.client.links import Dialer, Link
+from aegis_replication.client.links import Link
 from aegis_replication.consensus.introduction import CHECKS_ACCESS
 from aegis_replication.errors import ConfigError, Refused
 from aegis_replication.transport.addresses import is_loopback, parse_address
-from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
+from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.tls import Tls
 
 _FILE_BYTES_MAX: Final = 1024
@@ -60,6 +60,12 @@ class Login:
                 "say --insecure (insecure=True)"
             )
 
+    def log_in(self, link: Link) -> None:
+        """Show the token, if there is one, on a new link. Raises what `check_address` raises."""
+        if self.token:
+            self.check_address(link.address)
+            self.show(link.connection)
+
     def change(self, token: str, links: Sequence[Link]) -> None:
         """Show another token from now on, also on the open `links`. Raises what `check_address` raises."""
         self.token = token
@@ -75,22 +81,3 @@ class Login:
     def packet_for(self, node: wire.Hello) -> bytes:
         """Return the request that shows the token to a node; b"" if its program knows no tokens."""
         return wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()) if node.features & CHECKS_ACCESS else b""
-
-
-class LoginDialer:
-    """A Dialer that shows the token of `login` first on each connection that `inner` makes."""
-
-    def __init__(self, inner: Dialer, login: Login) -> None:
-        self._inner, self._login = inner, login
-
-    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
-        """Return a connection to the node at `address`. Raises Unavailable, Refused or ProtocolError."""
-        connection = await self._inner.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
-        if self._login.token:
-            try:
-                self._login.check_address(address)
-            except Refused:
-                connection.close()
-                raise
-            self._login.show(connection)
-        return connection

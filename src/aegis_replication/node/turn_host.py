@@ -13,7 +13,7 @@ from aegis_replication.node.client_ports import reply_all
 from aegis_replication.node.log_work import LogWork
 from aegis_replication.node.news import News
 from aegis_replication.node.snapshot_work import SnapshotWork
-from aegis_replication.transport.base import ClientPort, PeerTransport
+from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsOrigin
 
 
 class TurnHost:
@@ -35,6 +35,13 @@ class TurnHost:
         self._engine, self._peers, self._client_ports, self._news = engine, peers, client_ports, news
         self._audit = audit
         self._log_work, self._snapshot_work = log_work, snapshot_work
+        self._report_origin()
+
+    def _report_origin(self) -> None:
+        """Tell clients which cluster this node belongs to."""
+        for port in self._client_ports:
+            if isinstance(port, ReportsOrigin):
+                port.set_cluster_origin(self._engine.origin)
 
     def now_ms(self) -> float:
         """Read the node's clock."""
@@ -57,6 +64,7 @@ class TurnHost:
         """Connect with these nodes at these addresses, and update what handshakes with them say of this node."""
         self._peers.set_introduction(self._engine.introduction)
         self._peers.set_peers(peers)
+        self._report_origin()
 
     def tell(self, effects: Effects) -> None:
         """Report what has changed to observers, event streams and the log file."""

@@ -10,7 +10,8 @@ from typing import Any, Self
 from aegis_replication.atomic_commit import TransactionState
 from aegis_replication.client import batch, client, transactions
 from aegis_replication.client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
-from aegis_replication.client.client import Found, NamesAndTypes, NodeStatus
+from aegis_replication.client.client import Found, NamesAndTypes
+from aegis_replication.client.statuses import NodeStatus
 from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.ids import GroupId
 from aegis_replication.loop_thread import LoopThread, background
@@ -229,7 +230,7 @@ class Client(UsersClient, BackupClient):
     * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: its
       `settle()` finds out. A write that you cancel yourself is in the same state.
     * `DeadlineExceeded`: a read was sent, and no answer came in time.
-    * `Refused`: the nodes don't serve this client, and say why, such as another cluster's name.
+    * `Refused`: the nodes don't serve this client, and say why, or they belong to another cluster than at first.
     * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
     """
 
@@ -655,7 +656,8 @@ class Client(UsersClient, BackupClient):
             for node in db.status():
                 print(node.node or node.address, node.role, node.error)
 
-        A node that doesn't answer within `timeout` (1 second unless given) has an `error`; nothing is raised.
+        A node that doesn't answer within `timeout` has an `error`; nothing is raised. The default is 1 second plus time
+        for the node's distance, after up to 4 seconds for the client's first connection.
         """
         return self._thread.call(self._inner.status(timeout=timeout))
 
@@ -663,7 +665,7 @@ class Client(UsersClient, BackupClient):
         """Close all connections; `with` does it at its end.
 
         Calls that still wait raise OutcomeUnknown if they are writes on their way, and Unavailable or DeadlineExceeded
-        otherwise.
+        otherwise. Any event loop may close the client, and a cancelled `close` still closes it.
         """
         self._thread.call_close(self._inner.close())
 

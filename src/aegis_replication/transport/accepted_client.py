@@ -135,6 +135,7 @@ class AcceptedClient(WatchedProtocol):
         "_sizes_max",
         "_stalled_seconds",
         "certified",
+        "features",
         "remote",
         "surplus",
     )
@@ -144,6 +145,7 @@ class AcceptedClient(WatchedProtocol):
         self.remote = "?"  # the IP address it comes from
         self.surplus = ""  # why the connection is one too many; the client is told so, and it is closed
         self.certified: Certified | None = None  # by the caller's certificate, once the handshake is over
+        self.features = 0  # of the client's handshake
         self._port = port
         self._number = 0  # 0 until the handshake is over
         self._is_closing = False  # nothing that comes is handled any more
@@ -334,6 +336,7 @@ class AcceptedClient(WatchedProtocol):
             self.transport.write(encode_refusal(port.own, Refusal(code, reason)))
             self.close()
             return False
+        self.features = hello.features
         self.transport.write(encode_hello(port.own))
         self._packet_seconds = self._needed = 0
         self._number = port.on_accepted(self)

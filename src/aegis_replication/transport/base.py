@@ -1,7 +1,7 @@
 """The contracts between a node and its transports: in memory, over TCP and over gRPC."""
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.ids import NodeId
@@ -98,3 +98,11 @@ class ClientPort(Protocol):
 
     async def stop(self) -> None:
         """Stop listening, and close all connections."""
+
+
+@runtime_checkable
+class ReportsOrigin(Protocol):
+    """A ClientPort whose clients can tell clusters of one name apart."""
+
+    def set_cluster_origin(self, origin: int) -> None:
+        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""

@@ -1,7 +1,9 @@
 """A client's connection to one node: after the handshake requests go out and replies come in."""
 
 import asyncio
+import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
@@ -148,6 +150,12 @@ class TcpClientConnection(WatchedProtocol):
     def close(self) -> None:
         """Send what waits, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if self._is_closed:
+            return
+        if self._up.get_loop().is_closed():  # its transports can't be closed; the descriptor is freed when collected
+            self._end()
+            if (connection := self.transport.get_extra_info("socket")) is not None:
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
             return
         self._flush()
         self._end()

@@ -8,7 +8,17 @@ from aegis_replication.errors import LimitExceeded, Refused, Unavailable
 from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
 from aegis_replication.transport.client_connection import OnLost, OnReplies
 from aegis_replication.transport.handshake import client_mismatch
-from aegis_replication.wire import OK, PING, REQUEST_START, Hello, Request, encode_reply, split_packets
+from aegis_replication.wire import (
+    OK,
+    PING,
+    REPORTS_ORIGIN,
+    REQUEST_START,
+    Hello,
+    Request,
+    encode_origin_notice,
+    encode_reply,
+    split_packets,
+)
 
 
 class MemoryClientPort:
@@ -33,8 +43,18 @@ class MemoryClientPort:
         number = self._next_connection
         self._next_connection += 1
         connection = MemoryClientConnection(self, number, on_replies, on_lost)
+        connection.features = hello.features
         self._connections[number] = connection
         return connection
+
+    def set_cluster_origin(self, origin: int) -> None:
+        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""
+        # The port doesn't set REPORTS_ORIGIN: a node of the client's own program is usable before it has an origin.
+        if origin != self.own.origin:
+            self.own = msgspec.structs.replace(self.own, origin=origin)
+            for connection in self._connections.values():
+                if connection.features & REPORTS_ORIGIN:
+                    connection.take(encode_origin_notice(origin))
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
@@ -67,10 +87,22 @@ class MemoryClientPort:
 class MemoryClientConnection:
     """A client's connection to a MemoryClientPort. Keeps the contract `ClientConnection`."""
 
-    __slots__ = ("hello", "_port", "_number", "_on_replies", "_on_lost", "_requests", "_replies", "_loop", "_is_closed")
+    __slots__ = (
+        "features",
+        "hello",
+        "_port",
+        "_number",
+        "_on_replies",
+        "_on_lost",
+        "_requests",
+        "_replies",
+        "_loop",
+        "_is_closed",
+    )
 
     def __init__(self, client_port: MemoryClientPort, number: int, on_replies: OnReplies, on_lost: OnLost) -> None:
         self.hello = client_port.own
+        self.features = 0  # of the client's handshake
         self._port = client_port
         self._number = number
         self._on_replies = on_replies

@@ -17,7 +17,7 @@ from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import descriptors_max, wait_for_event
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import with_tls
-from aegis_replication.wire import Hello
+from aegis_replication.wire import REPORTS_ORIGIN, Hello, encode_origin_notice
 
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
 # Strangers can hold so many more: clients that wait for their refusal, callers of the port for peers, and of HTTP.
@@ -96,6 +96,14 @@ class TcpClientPort:
         self._port = await listen(accept, self._listen, what="client address", backlog=1024)
         self.address = self._port.address
         self._timer = loop.call_later(1.0, self._each_second, loop)
+
+    def set_cluster_origin(self, origin: int) -> None:
+        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""
+        if origin != self.own.origin:
+            for connection in [*self.connections.values()]:
+                if connection.features & REPORTS_ORIGIN:
+                    connection.reply(encode_origin_notice(origin), 0)
+        self.own = msgspec.structs.replace(self.own, origin=origin, features=self.own.features | REPORTS_ORIGIN)
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""

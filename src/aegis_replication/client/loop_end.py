@@ -1,0 +1,34 @@
+"""Runs a callback when an event loop shuts down, at the last moment at which its sockets can be closed."""
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+
+
+class AtLoopEnd:
+    """Calls `callback` when `asyncio.run` shuts the running loop down, unless `cancel` was called.
+
+    asyncio has no shutdown hook, but it closes suspended asynchronous generators. Unlike a waiting task, a generator
+    isn't listed by `all_tasks` and doesn't keep its owner alive.
+    """
+
+    __slots__ = ("_callback", "_generator")
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback: Callable[[], None] | None = callback
+        self._generator = self._wait()
+        with suppress(StopIteration):
+            self._generator.asend(None).send(None)
+
+    def cancel(self) -> None:
+        """Remove the callback."""
+        self._callback = None
+        with suppress(StopIteration):
+            self._generator.aclose().send(None)
+
+    async def _wait(self) -> AsyncGenerator[None, None]:
+        """Stay suspended until closed, then run the callback."""
+        try:
+            yield
+        finally:
+            if self._callback is not None:
+                self._callback()
