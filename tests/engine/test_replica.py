@@ -535,7 +535,7 @@ def test_a_long_command_takes_several_turns_and_nobody_reads_a_part_of_it() -> N
         cluster.tell(leader, Ticked(cluster.now_ms, int(cluster.now_ms)))
         for name in cluster.names:
             cluster._carry_out(name, cluster.engines[name].take_effects())
-        turns += 0 < len(replica.machine.inner._items) < 5000  # type: ignore[attr-defined]
+        turns += 0 < len(replica.machine.inner) < 5000  # type: ignore[attr-defined]
         assert not cluster.is_answered(count) or cluster.answer(count) in ((wire.OK, 5000), (wire.OK, 0))
     cluster.run()
     cluster.pass_time(100)

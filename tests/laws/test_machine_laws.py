@@ -165,9 +165,9 @@ def test_the_key_value_machine_is_a_dict_with_versions(asked: list[Any]) -> None
             result, expected = machine.query(ask.encode_query(each)), twin.answer(each)
         assert seen(result) == seen(expected), each
         assert machine.revision == twin.revision, each
-        assert list(machine._keys) == sorted(machine._items)
+        assert list(machine.store.items()) == sorted(twin.items.items())
 
-    assert machine._items == twin.items
+    assert len(machine) == len(twin.items)
     copy = KeyValueMachine()
     copy.restore(machine.freeze())
     assert list(copy.freeze()) == list(machine.freeze())

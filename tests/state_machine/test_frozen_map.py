@@ -49,7 +49,7 @@ def test_a_copy_under_writes_is_byte_for_byte_that_of_its_moment(seed: int, monk
 
     assert expected[0] == expected[1] == found[0], f"seed {seed}"
     del copies, copy
-    assert not machine._frozen.alive, "a copy that nobody pulls any more costs nothing"
+    assert not machine.store._frozen.alive, "a copy that nobody pulls any more costs nothing"
 
 
 def test_a_restore_in_steps_shows_the_former_state_until_the_last(monkeypatch: pytest.MonkeyPatch) -> None:

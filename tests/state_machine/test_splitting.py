@@ -21,7 +21,7 @@ def test_replicas_split_alike_in_the_middle_and_an_earlier_copy_stays_whole(stra
     written = shard_machine()
     for number in Random(0).sample(range(6000), 6000):
         written.inner.handlers[Put](Put(b"%04d" % number, bytes(100)))
-    loaded, copy, items = restored(written.freeze()), written.freeze(), dict(written.inner._items)
+    loaded, copy, items = restored(written.freeze()), written.freeze(), list(written.inner.store.items())
     weighing = Weighing(written.inner, strategy, 0)
     while not weighing.is_done:
         weighing.advance()
@@ -32,4 +32,5 @@ def test_replicas_split_alike_in_the_middle_and_an_earlier_copy_stays_whole(stra
     assert min(steps) > 2
     assert 2700 < len(new) == 6000 - len(written.inner) < 3300
     assert written.digest() == loaded.digest() == restored(loaded.freeze()).digest()
-    assert written.inner._items | new._items == items == restored(copy).inner._items
+    assert sorted([*written.inner.store.items(), *new.store.items()]) == items
+    assert list(restored(copy).inner.store.items()) == items

@@ -15,6 +15,7 @@ from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
 from aegis_replication.state_machine.splitting import ShardState
+from aegis_replication.state_machine.store import OrderedStore
 
 _SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
 _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
@@ -85,11 +86,15 @@ def catalog_of(machine: Any) -> Catalog:
 
 
 def shard_machine(
-    limits: KeyValueLimits | None = None, *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS
+    limits: KeyValueLimits | None = None,
+    *,
+    sessions_max: int = SESSIONS_MAX,
+    idle_ms: int = IDLE_MS,
+    store: OrderedStore | None = None,
 ) -> SessionMachine:
     """Return a new machine for a shard. It keeps fewer results than that of a single group: a node has many."""
     machine: SessionMachine = SessionMachine(
-        ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote)),
+        ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote), store),
         sessions_max=sessions_max,
         idle_ms=idle_ms,
         result_bytes_max=_SESSION_RESULT_BYTES,

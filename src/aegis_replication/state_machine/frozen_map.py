@@ -7,13 +7,12 @@ pays one look-up. So a copy needs memory only for what is written until it is do
 
 from collections.abc import Iterator
 from heapq import merge
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import ref
 
 from sortedcontainers import SortedSet  # type: ignore[import-untyped]
 
-_Stored: TypeAlias = tuple[bytes, int]
-"""A value and its version."""
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored
 
 
 class FrozenMap:
@@ -24,12 +23,12 @@ class FrozenMap:
 
     __slots__ = ("__weakref__", "_before", "_gone", "_items", "_keys", "_last")
 
-    def __init__(self, items: dict[bytes, _Stored], keys: Any, after: bytes | None = None) -> None:
+    def __init__(self, items: dict[bytes, Stored], keys: Any, after: bytes | None = None) -> None:
         """With `after`, the copy holds only the keys behind that one."""
         # The map itself, which goes on changing.
         self._items, self._keys = items, keys
         # The former items of keys that were written since, and that no piece holds yet; None for keys that were absent.
-        self._before: dict[bytes, _Stored | None] = {}
+        self._before: dict[bytes, Stored | None] = {}
         # Those among these keys that were deleted since, and perhaps set again.
         self._gone: Any = SortedSet()
         # The last key that a piece holds. Invariant: `_before` has no key up to it.
@@ -45,9 +44,9 @@ class FrozenMap:
         if is_leaving and before[key] is not None:
             self._gone.add(key)
 
-    def pieces(self, piece_bytes: int) -> Iterator[list[tuple[bytes, bytes, int]]]:
+    def pieces(self, piece_bytes: int) -> Iterator[list[Row]]:
         """Yield pieces: lists of (key, value, version). A piece ends after the line that passes `piece_bytes`."""
-        lines: list[tuple[bytes, bytes, int]] = []
+        lines: list[Row] = []
         while True:
             size = 0
             for key in self._remaining():
@@ -58,7 +57,7 @@ class FrozenMap:
                 if stored is None:
                     continue
                 lines.append((key, *stored))
-                size += len(key) + len(stored[0]) + 16
+                size += len(key) + len(stored[0]) + ROW_OVERHEAD_BYTES
                 if size >= piece_bytes:
                     break
             else:
@@ -85,9 +84,9 @@ class FrozenMaps:
         # Empty most of the time. The map's owner looks here before each write.
         self.alive: list[ref[FrozenMap]] = []
 
-    def freeze(self, items: dict[bytes, _Stored], keys: Any) -> FrozenMap:
-        """Return a new copy of the map as it is now."""
-        frozen = FrozenMap(items, keys)
+    def freeze(self, items: dict[bytes, Stored], keys: Any, after: bytes | None) -> FrozenMap:
+        """Return a new copy of the map as it is now, without the keys up to `after`."""
+        frozen = FrozenMap(items, keys, after)
         self.alive.append(ref(frozen, self.alive.remove))
         return frozen
 

@@ -1,13 +1,13 @@
 """The key-value machine: a sorted map whose keys have values and versions.
 
-A dict holds the items. A sorted index holds the keys too, but only creating and deleting a key changes that, so an
-overwrite costs one store in the dict. The machine's revision rises by one with every command that wrote something. A
-key's version is the revision of its last write. So versions are the same on every replica, and don't depend on the
-positions of entries in the log.
+An OrderedStore holds the items. The machine's revision rises by one with every command that wrote something. A key's
+version is the revision of its last write. So versions are the same on every replica, and don't depend on the positions
+of entries in the log.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from types import GeneratorType
 from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from aegis_replication.errors import (
     UNDECODABLE,
     IncompatibleVersion,
+    InvalidArgument,
     InvalidCommand,
     LimitExceeded,
     ProtocolError,
@@ -36,6 +37,7 @@ from aegis_replication.state_machine.commands import (
     Increment,
     Keys,
     MachineStats,
+    Operation,
     Put,
     Query,
     Range,
@@ -43,11 +45,11 @@ from aegis_replication.state_machine.commands import (
     Swap,
     Take,
 )
-from aegis_replication.state_machine.frozen_map import FrozenMap, FrozenMaps
 from aegis_replication.state_machine.limits import KeyValueLimits, incremented
+from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
-from aegis_replication.state_machine.sorted_keys import SortedKeys
+from aegis_replication.state_machine.store import OrderedStore, Row, Stored
 
 FORMAT_VERSION: Final = 1
 
@@ -58,11 +60,21 @@ PIECE_BYTES: Final = 256 * 1024
 _ENCODER = msgspec.msgpack.Encoder()
 _QUERY_DECODER: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(Query)
 
-_Stored: TypeAlias = tuple[bytes, int]
-"""A value and its version. The garbage collector soon stops visiting tuples that hold nothing but such atoms."""
+Change: TypeAlias = tuple[bytes, Stored | None, Stored | None]
+"""A key, its item before a write, and its item afterwards. None means that the key is absent."""
 
-_Undo: TypeAlias = list[tuple[bytes, _Stored | None]]
-"""What each key held before a batch wrote to it, in the order of writing; None for a key that was absent."""
+Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
+"""Receives the version that a successful command wrote with, and its changes in the order of writing."""
+
+_DIRECT: Final = (Put, Delete, Take, CompareAndSet, Increment)
+"""The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
+
+
+class _WriteSet(msgspec.Struct, frozen=True, gc=False):
+    """The uncommitted writes of one command. They are in the store already, and `changes` serves as their undo log."""
+
+    version: int
+    changes: list[Change]
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
@@ -75,34 +87,53 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
-_LINES_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
+_ROWS_DECODER = msgspec.msgpack.Decoder(list[Row])
 
 
 class KeyValueMachine:
-    """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log."""
+    """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
-    __slots__ = ("_limits", "_frozen", "_items", "_keys", "_queries", "_revision", "_writes", "handlers", "kind")
+    `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_take` and
+    `_delete_range`.
+    """
 
-    def __init__(self, limits: KeyValueLimits | None = None) -> None:
+    __slots__ = (
+        "_handlers",
+        "_limits",
+        "_observer",
+        "_operations",
+        "_pending",
+        "_queries",
+        "_revision",
+        "_writes",
+        "handlers",
+        "kind",
+        "store",
+    )
+
+    def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
         self._limits = limits or KeyValueLimits()
-        # The state. Invariant: _keys holds exactly the keys of _items.
-        self._items: dict[bytes, _Stored] = {}
-        self._keys: Any = SortedKeys()
-        # The copies of the state that are being written to snapshots. They are told of each key before it changes.
-        self._frozen = FrozenMaps()
-        # How many commands have written something. Only rises. Invariant: no item's version is higher.
+        self.store: OrderedStore = MemoryStore() if store is None else store
+        if len(self.store):
+            raise InvalidArgument("the store already holds keys, whose versions would repeat: give an empty store")
+        # Only rises. Invariant: no committed item has a higher version.
         self._revision = 0
-        self._writes: dict[type, Callable[[Any], Any]] = {
+        self._pending: _WriteSet | None = None  # set while `_transact` runs operations
+        self._observer: Observer | None = None
+        # What each operation does. A long one returns Steps.
+        self._operations: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
             Delete: self._delete,
             Take: self._take,
             CompareAndSet: self._compare_and_set,
             Increment: self._increment,
-            DeleteRange: lambda command: first_step(self._delete_range(command)),
-            Batch: lambda command: first_step(self._batch(command)),
+            DeleteRange: self._delete_range,
         }
-        self.handlers: Mapping[type, Callable[[Any], Any]] = self._writes
+        # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
+        self._writes = self._write_handlers()
+        self._handlers = dict(self._writes)
+        self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
             GetMany: self._get_many,
             Range: self._range,
@@ -112,7 +143,7 @@ class KeyValueMachine:
         }
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self.store)
 
     @property
     def revision(self) -> int:
@@ -126,40 +157,59 @@ class KeyValueMachine:
     def begin(self, entry: Entry) -> None:
         """Ignore the entry of the next commands. Nothing here depends on time."""
 
+    def observe(self, observer: Observer | None) -> None:
+        """Report each successful write to `observer`, beginning with the next command. None stops the reports.
+
+        Commands that fail or change nothing, prepared transactions, splits and restores are not reported. A resolved
+        transaction is reported with its reserved version, which may be lower than that of earlier reports.
+        """
+        self._observer = observer
+        self._writes = self._write_handlers()
+        self._choose_handlers()
+
+    def _write_handlers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the handler of each write. Without an observer, writes that need no undo log bypass `_transact`."""
+        handlers: dict[type, Callable[[Any], Any]] = dict.fromkeys(
+            self._operations, lambda command: first_step(self._single(command))
+        )
+        handlers[Batch] = lambda command: first_step(self._batch(command))
+        if self._observer is None:
+            handlers |= {kind: self._operations[kind] for kind in _DIRECT}
+            handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
+        return handlers
+
+    def _choose_handlers(self) -> None:
+        """Update `handlers` in place, so that the change takes effect within an entry."""
+        self._handlers.update(self._writes)
+
     # --- commands ---
 
     def _put(self, command: Put) -> int:
         """Set a key; returns its new version."""
-        key = command.key
-        self._revision = revision = self._revision + 1
-        items = self._items
-        if self._frozen.alive:
-            self._frozen.keep(key)
-        if key not in items:
-            self._keys.add(key)
-        items[key] = (command.value, revision)
-        return revision
+        pending = self._pending
+        if pending is None:
+            self._revision = version = self._revision + 1
+            self.store.put(command.key, (command.value, version))
+            return version
+        item = (command.value, pending.version)
+        pending.changes.append((command.key, self.store.put(command.key, item), item))
+        return pending.version
+
+    def _take(self, command: Take | Delete) -> Stored | None:
+        """Remove a key; returns what it held."""
+        stored = self.store.delete(command.key)
+        if stored is None:
+            return None
+        if self._pending is None:
+            self._revision += 1
+        else:
+            self._pending.changes.append((command.key, stored, None))
+        return stored
 
     def _delete(self, command: Delete) -> int:
         """Remove a key; returns the version that it had, or 0."""
-        if self._frozen.alive:
-            self._frozen.keep(command.key, is_leaving=True)
-        stored = self._items.pop(command.key, None)
-        if stored is None:
-            return 0
-        self._keys.remove(command.key)
-        self._revision += 1
-        return stored[1]
-
-    def _take(self, command: Take) -> _Stored | None:
-        """Remove a key; returns what it held."""
-        if self._frozen.alive:
-            self._frozen.keep(command.key, is_leaving=True)
-        stored = self._items.pop(command.key, None)
-        if stored is not None:
-            self._keys.remove(command.key)
-            self._revision += 1
-        return stored
+        stored = self._take(command)
+        return 0 if stored is None else stored[1]
 
     def _compare_and_set(self, command: CompareAndSet) -> Swap:
         """Set or remove a key if it is as expected."""
@@ -168,24 +218,25 @@ class KeyValueMachine:
             return Swap(False, self._version(key))
         if value is not None:
             return Swap(True, self._put(Put(key, value)))
-        self._delete(Delete(key))
+        self._take(Take(key))
         return Swap(True, 0)
 
     def _holds(self, condition: CompareAndSet | Condition) -> bool:
         """Whether a key has the value and the version that are expected of it."""
-        value, version = self._items.get(condition.key, (None, 0))
+        value, version = self.store.get(condition.key) or (None, 0)
         return (condition.expect is None or condition.expect == value) and (
             condition.expect_version is None or condition.expect_version == version
         )
 
     def _version(self, key: bytes) -> int:
         """Return the version of a key; 0 if it is absent."""
-        stored = self._items.get(key)
+        stored = self.store.get(key)
         return stored[1] if stored is not None else 0
 
     def _increment(self, command: Increment) -> int | Failure:
         """Add to the integer in a key; returns the sum."""
-        text = self._items[command.key][0] if command.key in self._items else b"0"
+        stored = self.store.get(command.key)
+        text = b"0" if stored is None else stored[0]
         total = incremented(text, command.by)
         if total is None:
             return Failure(
@@ -195,69 +246,77 @@ class KeyValueMachine:
         self._put(Put(command.key, b"%d" % total))
         return total
 
-    def _delete_range(self, command: DeleteRange, undo: "_Undo | None" = None) -> Steps:
-        """Delete the keys of a range in steps, and add to `undo` what they held; returns how many they were."""
+    def _delete_range(self, command: DeleteRange) -> Steps:
+        """Delete the keys of a range in steps; returns how many they were."""
         removed = handled = 0
-        left = command.limit or len(self._keys)
-        while keys := self._keys.take(command.start, command.end, min(left, STEP_KEYS)):
-            for key in keys:
-                if self._frozen.alive:
-                    self._frozen.keep(key, is_leaving=True)
-                stored = self._items.pop(key)
-                if undo is not None:
-                    undo.append((key, stored))
-            removed += len(keys)
-            left -= len(keys)
-            handled += len(keys)
+        limit = command.limit or len(self.store)
+        while items := self.store.delete_first(command.start, command.end, min(limit - removed, STEP_KEYS)):
+            if self._pending is not None:
+                self._pending.changes.extend([(key, stored, None) for key, stored in items])
+            removed += len(items)
+            handled += len(items)
             if handled >= STEP_KEYS:
                 yield handled
                 handled = 0
-        if removed:
+        if removed and self._pending is None:
             self._revision += 1
         return removed
 
+    # --- atomic writes ---
+
+    def _single(self, operation: Operation) -> Steps:
+        """Carry out one operation atomically, and return its result."""
+        results, failure = yield from self._transact((operation,), self._revision + 1)
+        return results[0] if failure is None else failure
+
     def _batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
-        """Carry out all operations or none, in steps. A trial takes its writes back, but uses their version up."""
+        """Check the conditions of a batch, then carry out all of its operations or none."""
         for position, condition in enumerate(command.conditions):
             if not self._holds(condition):
                 return BatchResult(False, (), position)
-        before = self._revision
-        wrote = False
-        results: list[Any] = []
-        undo: _Undo = []
-        for operation in command.operations:
-            self._revision = before  # so that all operations write with the same version, the next one
-            if type(operation) is DeleteRange:
-                result = yield from self._delete_range(operation, undo)
-            else:
-                key: bytes = operation.key  # type: ignore[union-attr]
-                undo.append((key, self._items.get(key)))
-                result = self._writes[type(operation)](operation)
-            wrote = wrote or self._revision > before
-            if type(result) is Failure or (type(result) is Swap and not result.succeeded):
-                yield from self._undo(undo)  # the revision is `before` again, since a failed operation writes nothing
-                failed = len(command.conditions) + len(results)
-                return result if type(result) is Failure else BatchResult(False, (), failed)
-            results.append(result)
-            if not len(results) % STEP_KEYS:
-                yield STEP_KEYS
-        self._revision = before + wrote
-        if is_trial:
-            yield from self._undo(undo)
-        return BatchResult(True, tuple(results))
+        results, failure = yield from self._transact(command.operations, self._revision + 1, is_trial=is_trial)
+        if failure is None:
+            return BatchResult(True, tuple(results))
+        return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
 
-    def _undo(self, undo: "_Undo") -> Steps:
-        """Put back what keys held before a batch, the last write first."""
-        while undo:
-            for key, stored in reversed(undo[-STEP_KEYS:]):
-                if stored is not None:
-                    if key not in self._items:
-                        self._keys.add(key)
-                    self._items[key] = stored
-                elif self._items.pop(key, None) is not None:
-                    self._keys.remove(key)
-            del undo[-STEP_KEYS:]
-            if undo:
+    def _transact(self, operations: Sequence[Operation], version: int, *, is_trial: bool = False) -> Steps:
+        """Carry out all operations or none, in steps, writing with `version`.
+
+        Returns the results before the first failure, and the result of the failed operation or None. A successful
+        trial is rolled back too, but reserves its version.
+        """
+        self._pending = writes = _WriteSet(version, [])
+        results: list[Any] = []
+        failure = None
+        for count, operation in enumerate(operations, 1):
+            result = self._operations[type(operation)](operation)
+            if type(result) is GeneratorType:
+                result = yield from result
+            if type(result) is Failure or (type(result) is Swap and not result.succeeded):
+                failure = result
+                break
+            results.append(result)
+            if not count % STEP_KEYS:
+                yield STEP_KEYS
+        self._pending = None
+        if failure is None and writes.changes and version > self._revision:
+            self._revision = version
+        if failure is not None or is_trial:
+            yield from self._roll_back(writes.changes)
+        elif writes.changes and self._observer is not None:
+            self._observer(version, writes.changes)
+        return results, failure
+
+    def _roll_back(self, changes: list[Change]) -> Steps:
+        """Undo `changes` in steps, the last one first."""
+        while changes:
+            for key, before, _ in reversed(changes[-STEP_KEYS:]):
+                if before is None:
+                    self.store.delete(key)
+                else:
+                    self.store.put(key, before)
+            del changes[-STEP_KEYS:]
+            if changes:
                 yield STEP_KEYS
 
     # --- queries ---
@@ -274,19 +333,19 @@ class KeyValueMachine:
     def _answer(self, query: Message) -> Any:
         """Validate a decoded query and return its result, or a Failure."""
         if type(query) is Get:  # the most common query, and one without limits
-            return self._items.get(query.key)
+            return self.store.get(query.key)
         try:
             query.validate(self._limits)
         except (InvalidCommand, LimitExceeded) as error:
             return Failure(INVALID, str(error))
         return self._queries[type(query)](query)
 
-    def _get_many(self, query: GetMany) -> list[_Stored | None]:
+    def _get_many(self, query: GetMany) -> list[Stored | None]:
         """Return what several keys hold, up to REPLY_BYTES_MAX."""
-        found: list[_Stored | None] = []
+        found: list[Stored | None] = []
         size = 0
         for key in query.keys:
-            stored = self._items.get(key)
+            stored = self.store.get(key)
             found.append(stored)
             size += len(stored[0]) if stored is not None else 0
             if size >= REPLY_BYTES_MAX:
@@ -295,11 +354,9 @@ class KeyValueMachine:
 
     def _range(self, query: Range) -> Any:
         """Return a page of keys, values and versions."""
-        lines: list[tuple[bytes, bytes, int]] = []
+        lines: list[Row] = []
         size = 0
-        keys = self._keys.irange(query.start, query.end, (True, False))
-        for key in islice(keys, query.limit):
-            value, version = self._items[key]
+        for key, (value, version) in islice(self.store.items(query.start, query.end), query.limit):
             lines.append((key, value, version))
             size += len(key) + len(value)
             if size >= REPLY_BYTES_MAX:
@@ -313,7 +370,7 @@ class KeyValueMachine:
         """Return a page of keys."""
         keys: list[bytes] = []
         size = 0
-        for key in islice(self._keys.irange(query.start, query.end, (True, False)), query.limit):
+        for key in islice(self.store.keys(query.start, query.end), query.limit):
             keys.append(key)
             size += len(key)
             if size >= REPLY_BYTES_MAX:
@@ -324,33 +381,24 @@ class KeyValueMachine:
         return keys, self._cursor(keys[-1], query.end)
 
     def _cursor(self, last: bytes, end: bytes | None) -> bytes | None:
-        """Return the key just behind `last`, where the next page begins; None if nothing of the range is left now."""
+        """Return the key just after `last`, where the next page begins; None if nothing of the range is left now."""
         following = last + b"\0"
-        first, after = self._positions(following, end)
-        return following if first < after else None
+        return None if next(self.store.keys(following, end), None) is None else following
 
     def _count(self, query: Count) -> int:
         """Return how many keys a range has."""
-        first, after = self._positions(query.start, query.end)
-        return max(after - first, 0)
+        return self.store.count(query.start, query.end)
 
     def _stats(self, query: Stats) -> MachineStats:
         """Return how many keys there are, and the revision."""
-        return MachineStats(len(self._items), self._revision)
-
-    def _positions(self, start: bytes, end: bytes | None) -> tuple[int, int]:
-        """Return the positions among the sorted keys where [start, end) begins and ends."""
-        first = self._keys.bisect_left(start)
-        after = self._keys.bisect_left(end) if end is not None else len(self._keys)
-        return first, after
+        return MachineStats(len(self.store), self._revision)
 
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
         """Return a consistent copy of the state, as pieces that are made as they are pulled."""
-        # Nothing is copied now. See frozen_map.
-        head = _Head("key-value", FORMAT_VERSION, self._revision, len(self._items))
-        return _pieces(head, self._frozen.freeze(self._items, self._keys))
+        head = _Head("key-value", FORMAT_VERSION, self._revision, len(self.store))
+        return _pieces(head, self.store.snapshot(PIECE_BYTES))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state by the one that `freeze` wrote."""
@@ -369,28 +417,25 @@ class KeyValueMachine:
             raise IncompatibleVersion(
                 f"a key-value snapshot of format {head.format_version}: this program knows {FORMAT_VERSION}"
             )
-        items: dict[bytes, _Stored] = {}
-        keys = SortedKeys()
-        for piece in stream:
-            lines = _LINES_DECODER.decode(piece)
-            for key, value, version in lines:
-                items[key] = (value, version)
-            try:
-                keys.append_sorted([line[0] for line in lines])
-            except ValueError as error:
-                raise ProtocolError(f"not a key-value snapshot: {error}") from None
-            yield
-        if len(items) != head.keys:
-            raise ProtocolError(f"a key-value snapshot of {head.keys} keys has {len(items)}")
-        self._items, self._keys, self._revision = items, keys, head.revision
-        self._frozen = FrozenMaps()  # copies of the former state need no notice: nothing changes that any more
+        yield from self.store.restore(_decode_rows(stream, head.keys))
+        self._revision = head.revision
+        self._pending = None  # a snapshot may replace a half-applied entry
 
 
-def _pieces(head: _Head, frozen: FrozenMap) -> Iterator[bytes]:
-    """Yield the pieces of a snapshot."""
+def _pieces(head: _Head, snapshot: Iterable[list[Row]]) -> Iterator[bytes]:
+    """Yield the encoded pieces of a snapshot."""
     yield _ENCODER.encode(head)
-    for lines in frozen.pieces(PIECE_BYTES):
-        yield _ENCODER.encode(lines)
+    yield from map(_ENCODER.encode, snapshot)
+
+
+def _decode_rows(pieces: Iterable[bytes], expected: int) -> Iterator[list[Row]]:
+    """Yield the rows of each piece. Raises ProtocolError at the end unless there were `expected` rows in all."""
+    count = 0
+    for rows in map(_ROWS_DECODER.decode, pieces):
+        count += len(rows)
+        yield rows
+    if count != expected:
+        raise ProtocolError(f"a key-value snapshot of {expected} keys has {count}")
 
 
 def _shown(data: bytes) -> str:

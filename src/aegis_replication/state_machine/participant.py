@@ -11,13 +11,14 @@ from aegis_replication.errors import UNDECODABLE
 from aegis_replication.ids import SessionId
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
-from aegis_replication.state_machine.commands import Batch, Query
+from aegis_replication.state_machine.commands import Query
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.intents import Intent, Intents, Record
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS
+from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.state_machine.two_phase import (
     IGNORING_LOCKS,
     ITEMS_MAX,
@@ -58,15 +59,20 @@ class Participant(KeyValueMachine):
     the sessions around this machine.
     """
 
-    __slots__ = ("_close", "_handlers", "_now_ms", "_obeying", "intents")
+    __slots__ = ("_close", "_now_ms", "_obeying", "intents")
 
-    def __init__(self, limits: KeyValueLimits | None, close: Callable[[SessionId, int, Vote], None]) -> None:
-        super().__init__(limits)
+    def __init__(
+        self,
+        limits: KeyValueLimits | None,
+        close: Callable[[SessionId, int, Vote], None],
+        store: OrderedStore | None = None,
+    ) -> None:
+        super().__init__(limits, store)
         self._close = close
         self._now_ms = 0
         self.intents = Intents()
         self._obeying = dict.fromkeys(self._writes, self._write_unless_locked)
-        self.handlers = self._handlers = self._writes | {
+        self._handlers |= {
             Prepare: self._prepare,
             Commit: self._commit,
             Resolve: self._resolve,
@@ -154,9 +160,7 @@ class Participant(KeyValueMachine):
                 continue
             intent = self.intents.release(transaction)
             if is_committed:
-                revision, self._revision = self._revision, intent.version - 1
-                yield from self._batch(Batch(intent.prepare.part.operations))
-                self._revision = revision
+                yield from self._transact(intent.prepare.part.operations, intent.version)
             yield len(intent.prepare.part.operations)
         self._choose_handlers()
         return before - len(self.intents.prepared)

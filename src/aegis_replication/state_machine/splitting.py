@@ -14,14 +14,14 @@ from aegis_replication.errors import InvalidCommand
 from aegis_replication.ids import SessionId
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
-from aegis_replication.state_machine.commands import Delete, DeleteRange
-from aegis_replication.state_machine.frozen_map import FrozenMap
+from aegis_replication.state_machine.commands import DeleteRange
 from aegis_replication.state_machine.key_value import FORMAT_VERSION
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import head_without_sessions
+from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.state_machine.two_phase import Vote
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
@@ -104,8 +104,13 @@ class ShardState(Participant):
 
     __slots__ = ("generation", "split_off")
 
-    def __init__(self, limits: KeyValueLimits | None, close: Callable[[SessionId, int, Vote], None]) -> None:
-        super().__init__(limits, close)
+    def __init__(
+        self,
+        limits: KeyValueLimits | None,
+        close: Callable[[SessionId, int, Vote], None],
+        store: OrderedStore | None = None,
+    ) -> None:
+        super().__init__(limits, close, store)
         self.generation = 1
         self.split_off: SplitOff | None = None
         self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
@@ -113,9 +118,9 @@ class ShardState(Participant):
     def weigh(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
         start, length = b"", min(max(len(self) // _RUNS, 1), STEP_KEYS)
-        while keys := list(islice(self._keys.irange(start), length)):
-            yield keys[0], len(keys), sum([len(key) + len(self._items[key][0]) for key in keys])
-            start = keys[-1] + b"\0"
+        while run := list(islice(self.store.items(start), length)):
+            yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
+            start = run[-1][0] + b"\0"
 
     def ignore_releases(self) -> None:
         """Keep what is split off until the next split. Only for replaying a log outside of a running group."""
@@ -137,9 +142,8 @@ class ShardState(Participant):
 
     def _take_range(self, at: bytes) -> Steps:
         """Remove the keys from `at` on, and return them as pieces of a snapshot."""
-        before = next(self._keys.irange(None, at, (True, False), reverse=True), None)
         pieces = []
-        for lines in FrozenMap(self._items, self._keys, after=before).pieces(_PIECE_BYTES):
+        for lines in self.store.snapshot(_PIECE_BYTES, at):
             pieces.append(_encode(lines))
             yield from self._delete_range(DeleteRange(at, None, len(lines)))
             yield STEP_KEYS
@@ -148,11 +152,11 @@ class ShardState(Participant):
     def _take_hashed(self, at: bytes) -> Steps:
         """Remove the keys whose hashed tokens are `at` or higher, and return them as pieces of a snapshot."""
         pieces = []
-        for lines in FrozenMap(self._items, self._keys).pieces(_PIECE_BYTES):
+        for lines in self.store.snapshot(_PIECE_BYTES):
             if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
                 pieces.append(_encode(taken))
             for key, _, _ in taken:
-                self._delete(Delete(key))
+                self.store.delete(key)
             yield max(len(lines), STEP_KEYS)
         return pieces
 

@@ -39,7 +39,7 @@ def _overlook_readers(may_block: Any, intents: Intents, footprint: Footprint) ->
 def _scan_existing(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
     """Let a scan look for locks only on keys that exist."""
     for start, end in wanted.scanned:
-        wanted.read.update(machine._keys.irange(start, end, (True, False)))
+        wanted.read.update(machine.store.keys(start, end))
     wanted.scanned = []
     return refusal(machine, wanted)
 

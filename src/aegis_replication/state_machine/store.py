@@ -1,0 +1,60 @@
+"""The interface of the ordered store that holds the items of a key-value machine."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Protocol, TypeAlias
+
+Stored: TypeAlias = tuple[bytes, int]
+"""An item: a value and its version. It is a plain tuple, which the garbage collector soon stops tracking."""
+
+Row: TypeAlias = tuple[bytes, bytes, int]
+"""A key followed by the fields of its item, as in a snapshot."""
+
+ROW_OVERHEAD_BYTES: Final = 16
+"""The size of a row in a piece, besides its key and value. Replicated state depends on it: never change it."""
+
+
+class OrderedStore(Protocol):
+    """A map from keys to items, in bytewise order of the keys. Each read sees all earlier writes.
+
+    Revisions, rollback and locks belong to the machine, and durability to the host that passes the store in. A range
+    is [start, end); if `end` is None, the range has no upper bound.
+    """
+
+    def __len__(self) -> int:
+        """Return the number of keys, in constant time."""
+
+    def get(self, key: bytes, /) -> Stored | None:
+        """Return the item of `key`, or None."""
+
+    def keys(self, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+        """Iterate lazily over the keys of a range. The next write invalidates the iterator."""
+
+    def items(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, Stored]]:
+        """Iterate lazily over the keys and items of a range. The next write invalidates the iterator."""
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of keys in a range."""
+
+    def put(self, key: bytes, item: Stored) -> Stored | None:
+        """Set the item of `key`. Return the previous item, or None."""
+
+    def delete(self, key: bytes) -> Stored | None:
+        """Remove `key`. Return its item, or None if the key was absent."""
+
+    def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
+        """Remove and return at most `limit` keys and items from the start of a range.
+
+        A store may stop early, but returns nothing only if the range is empty or `limit` is 0.
+        """
+
+    def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
+        """Return the rows from `start` on as of this call, in pieces that are built on demand while writes continue.
+
+        A piece ends with the row that brings its size to `piece_bytes`, so all stores produce the same pieces.
+        """
+
+    def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
+        """Replace all items atomically, yielding after each piece. Raises ProtocolError unless the keys ascend.
+
+        The previous items stay visible until the iterator ends, and remain if it raises or is abandoned.
+        """
