@@ -132,10 +132,11 @@ class Writer:
     def function(self, original: Function, source: "Source") -> str:
         twin = ast.unparse(original.returns).strip("'") if original.returns else "None"
         self.need(source, original)
-        self.needed.add("from aegis_replication.loop_thread import background")
+        thread = "CurrentBackground" if original.name == "connect" else "background"  # only clients survive a fork
+        self.needed.add(f"from aegis_replication.loop_thread import {thread}")
         made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
-        result = f"background().call({made})" if is_awaited else f"{twin}.around({made}, background())"
+        result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
         return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
 
     def class_(self, original: ast.ClassDef, source: "Source") -> str:

@@ -129,8 +129,37 @@ _background_lock = threading.Lock()
 def background() -> LoopThread:
     """Return the thread that all blocking callers of this process share. A forked child starts one of its own."""
     global _background
+    if _background is not None and (_background.is_alive or sys.is_finalizing()):
+        return _background
     with _background_lock:
         if _background is None or not _background.is_alive:
-            _background = LoopThread("aegis-sync")
-            _background.start()
+            thread = LoopThread("aegis-sync")
+            thread.start()
+            _background = thread
         return _background
+
+
+class CurrentBackground(LoopThread):
+    """Delegates to the `background` thread of the calling process, for clients that also work after a fork."""
+
+    def __init__(self) -> None:
+        super().__init__("aegis-sync")
+        background()  # started now, since the first call may come from an atexit handler, which can't start threads
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on this process's thread, and block until it is done."""
+        return background().call(work)
+
+    def call_close(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which closes something, on this process's thread."""
+        background().call_close(work)
+
+
+def _renew_lock() -> None:
+    """Replace the lock in a forked child, since a thread of the parent may have held it."""
+    global _background_lock
+    _background_lock = threading.Lock()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_renew_lock)

@@ -14,7 +14,7 @@ from aegis_replication.client.client import Found, NamesAndTypes
 from aegis_replication.client.statuses import NodeStatus
 from aegis_replication.client.unsettled import UnsettledTransactions
 from aegis_replication.ids import GroupId
-from aegis_replication.loop_thread import LoopThread, background
+from aegis_replication.loop_thread import CurrentBackground, LoopThread
 from aegis_replication.management import ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
@@ -706,5 +706,5 @@ def connect(
     """
     return Client.around(
         client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),
-        background(),
+        CurrentBackground(),
     )
