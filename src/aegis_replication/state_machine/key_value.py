@@ -93,7 +93,7 @@ _ROWS_DECODER = msgspec.msgpack.Decoder(list[Row])
 class KeyValueMachine:
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
-    `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_take` and
+    `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_delete` and
     `_delete_range`.
     """
 
@@ -125,7 +125,7 @@ class KeyValueMachine:
         self._operations: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
             Delete: self._delete,
-            Take: self._take,
+            Take: self._delete,
             CompareAndSet: self._compare_and_set,
             Increment: self._increment,
             DeleteRange: self._delete_range,
@@ -195,21 +195,16 @@ class KeyValueMachine:
         pending.changes.append((command.key, self.store.put(command.key, item), item))
         return pending.version
 
-    def _take(self, command: Take | Delete) -> Stored | None:
-        """Remove a key; returns what it held."""
+    def _delete(self, command: Delete | Take) -> Any:
+        """Remove a key. For a Take, returns its item or None; for a Delete, its version or 0."""
         stored = self.store.delete(command.key)
         if stored is None:
-            return None
+            return None if type(command) is Take else 0
         if self._pending is None:
             self._revision += 1
         else:
             self._pending.changes.append((command.key, stored, None))
-        return stored
-
-    def _delete(self, command: Delete) -> int:
-        """Remove a key; returns the version that it had, or 0."""
-        stored = self._take(command)
-        return 0 if stored is None else stored[1]
+        return stored if type(command) is Take else stored[1]
 
     def _compare_and_set(self, command: CompareAndSet) -> Swap:
         """Set or remove a key if it is as expected."""
@@ -218,7 +213,7 @@ class KeyValueMachine:
             return Swap(False, self._version(key))
         if value is not None:
             return Swap(True, self._put(Put(key, value)))
-        self._take(Take(key))
+        self._delete(Delete(key))
         return Swap(True, 0)
 
     def _holds(self, condition: CompareAndSet | Condition) -> bool:
