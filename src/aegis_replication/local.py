@@ -369,6 +369,7 @@ class LocalCluster:
         if size not in range(1, SIZE_MAX + 1):
             raise InvalidArgument(f"size = {size!r}: give 1 to {SIZE_MAX} nodes, such as 3")
         self.timeout = timeout
+        self._lifecycle = LifecycleLock()
         self._network = MemoryNetwork()
         self._local_ports = LocalPorts()
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
@@ -403,10 +404,11 @@ class LocalCluster:
 
     async def __aenter__(self) -> Self:
         try:
-            for name in self._members:
-                await self.start(name)
-            await self.wait_leader(timeout=max(self.timeout, START_SECONDS))
-            await self._wait_shard_leaders(max(self.timeout, START_SECONDS))
+            async with self._lifecycle.held():
+                for name in self._members:
+                    await self.start(name)
+                await self.wait_leader(timeout=max(self.timeout, START_SECONDS))
+                await self._wait_shard_leaders(max(self.timeout, START_SECONDS))
         except BaseException:
             await self.close()
             raise
@@ -419,7 +421,7 @@ class LocalCluster:
 
     async def close(self) -> None:
         """Close all clients and stop all nodes. A cancellation takes effect afterwards."""
-        await uninterrupted(self._shut_down())
+        await self._lifecycle.finish(self._shut_down)
 
     async def _shut_down(self) -> None:
         """Close all clients, then stop all nodes, even if some of these steps fail."""

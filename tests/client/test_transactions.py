@@ -1,13 +1,19 @@
 """Transactions of a client: what they see, when they are carried out, and which misuse is refused."""
 
+import ast
 import asyncio
+import itertools
+import re
+from pathlib import Path
 from random import Random
+from types import FunctionType
 from typing import Any
 
 import pytest
 from fake_nodes import FakeCluster
 from virtual_time import run
 
+import aegis_replication as aegis
 from aegis_replication import sync, wire
 from aegis_replication.atomic_commit import TransactionState
 from aegis_replication.client.transactions import Transaction
@@ -411,6 +417,121 @@ def test_blocking_transact_refuses_an_async_function_by_name() -> None:
             db.transact(reserve)
 
         assert db.get("seats") is None
+
+
+LAZY = {
+    "generator": lambda tx: (tx.increment(key) for key in "ab"),
+    "map": lambda tx: map(tx.increment, "ab"),
+    "filter": lambda tx: filter(tx.increment, "ab"),
+    "starmap": lambda tx: itertools.starmap(tx.put, ["a1"]),
+    "zip of a map": lambda tx: zip("ab", map(tx.increment, "ab"), strict=True),
+    "nested": lambda tx: (1, {"sums": [map(tx.increment, "ab")]}),
+    "coroutines": lambda tx: [asyncio.sleep(0), asyncio.sleep(0)],
+    "async generator": lambda tx: (await tx.increment(key) for key in "ab"),
+}
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_transact_refuses_lazy_results_before_the_commit(shards: int | None) -> None:
+    async def work(tx: Transaction) -> Any:
+        await tx.put("first", "1")
+        return lazy(tx)
+
+    async with LocalCluster(1, shards=shards) as cluster:
+        db = cluster.client()
+        for lazy in [*LAZY.values(), lambda tx: tx.put("a", "1"), lambda tx: asyncio.Future()]:  # noqa: B007
+            with pytest.raises(InvalidArgument, match="work returned a lazy result"):
+                await db.transact(work)
+
+        assert await db.count() == 0
+
+
+@pytest.mark.parametrize("kind", LAZY)
+def test_blocking_transact_refuses_lazy_results_before_the_commit(kind: str) -> None:
+    def work(tx: sync.Transaction) -> Any:
+        tx.put("first", "1")
+        return LAZY[kind](tx)
+
+    with sync.open() as db:
+        with pytest.raises(InvalidArgument, match="work returned a lazy result"):
+            db.transact(work)
+
+        assert db.count() == 0
+
+
+def test_transact_accepts_results_whose_work_is_done() -> None:
+    cycle: list[Any] = []
+    cycle.append(cycle)
+
+    with sync.open() as db:
+        assert dict(db.transact(lambda tx: zip("a", [tx.increment("a")], strict=True))) == {"a": 1}
+        assert db.transact(lambda tx: cycle) is cycle
+        assert list(db.transact(lambda tx: tx.commit() or map(str, [1]))) == ["1"]
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_a_failed_attempt_cannot_write_into_the_next(shards: int | None) -> None:
+    attempts: list[Transaction] = []
+
+    async def work(tx: Transaction) -> None:
+        attempts.append(tx)
+        await tx.increment("stock", -1)
+        if len(attempts) == 1:
+            await db.put("stock", "10")
+        else:
+            with pytest.raises(TransactionEnded):
+                await attempts[0].increment("stock", -1)
+            await attempts[0].rollback()
+
+    async with LocalCluster(1, shards=shards) as cluster:
+        db = cluster.client()
+        await db.transact(work)
+
+        assert await db.increment("stock", 0) == 9
+        assert [tx.state for tx in attempts] == ["aborted", "committed"]
+
+
+def test_a_failed_blocking_attempt_cannot_write_into_the_next() -> None:
+    attempts: list[sync.Transaction] = []
+
+    def work(tx: sync.Transaction) -> None:
+        attempts.append(tx)
+        tx.increment("stock", -1)
+        if len(attempts) == 1:
+            db.put("stock", "10")
+        else:
+            with pytest.raises(TransactionEnded):
+                attempts[0].increment("stock", -1)
+
+    with sync.open() as db:
+        db.transact(work)
+
+        assert db.increment("stock", 0) == 9
+
+
+async def test_a_call_that_began_before_restart_after_does_not_join_the_new_attempt() -> None:
+    answer: asyncio.Future[Any] = asyncio.Future()
+    tx = Transaction(lambda *_, name: answer, None, timeout=None, random=Random(1))
+    straggler = asyncio.create_task(tx.increment("stock", -1))
+    await asyncio.sleep(0)
+
+    await tx.rollback()
+    await tx.restart_after(Conflict(b"stock"))
+    answer.set_result([None])
+
+    with pytest.raises(TransactionEnded):
+        await straggler
+
+
+@pytest.mark.parametrize("example", [0, 1])
+async def test_the_examples_of_the_manual_do_not_oversell(example: int) -> None:
+    page = (Path(__file__).parents[2] / "docs/transactions.md").read_text(encoding="utf-8")
+    source = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[example]
+    sold_out = re.sub(r'"\d+"\)', '"0")', source).replace("Cluster(3)", "Cluster(1)").replace("range(20)", "range(1)")
+    code = compile(sold_out, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+    with pytest.raises(LookupError, match="sold out"):
+        await FunctionType(code, {"asyncio": asyncio, "aegis": aegis})()
 
 
 # --- mutants of the client, which the simulator doesn't run ---------------------------------------------------------

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable, iscoroutine
 from reprlib import repr as shortened
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from aegis_replication.arguments import real_number, whole_number
+from aegis_replication.atomic_commit import TransactionState
+from aegis_replication.client.lazy_results import lazy_parts
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
 
@@ -69,25 +71,53 @@ def seconds_until(deadline: float) -> float:
     return max(deadline - asyncio.get_running_loop().time(), 0.001)
 
 
-def awaitable_result(work: Callable[..., Any], result: Awaitable[Result]) -> Awaitable[Result]:
-    """Return `result`, which `work` gave to the async `transact`. Raises InvalidArgument if it can't be awaited."""
+class Attempt(Protocol):
+    """A transaction of the async or the blocking API."""
+
+    @property
+    def state(self) -> TransactionState:
+        """The state of the transaction."""
+
+
+async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt) -> Result:
+    """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
+    result = work(tx)
     if not isawaitable(result):
+        _refuse_lazy(work, result, tx)
         raise InvalidArgument(
             f"transact: {_name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
             "write the function with async def, and await each call of the transaction"
         )
-    return result
+    value = await result
+    _refuse_lazy(work, value, tx)
+    return value
 
 
-def blocking_result(work: Callable[..., Any], result: Result) -> Result:
-    """Return `result`, which `work` gave to the blocking `transact`. Raises InvalidArgument for an async function's."""
+def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
+    """Return `work(tx)` for the blocking `transact`. Raises InvalidArgument if the result is lazy."""
+    result = work(tx)
     if iscoroutine(result):
         result.close()  # it has not begun, and never will
         raise InvalidArgument(
             f"transact: {_name_of(work)} is an async function, and this client blocks; nothing was written: "
             "write it with def, and call the transaction without await"
         )
+    _refuse_lazy(work, result, tx)
     return result
+
+
+def _refuse_lazy(work: Callable[..., Any], result: object, tx: Attempt) -> None:
+    """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself."""
+    parts = lazy_parts(result)
+    if not parts or tx.state is not TransactionState.PREPARING:
+        return
+    for part in parts:
+        if iscoroutine(part):
+            part.close()
+    raise InvalidArgument(
+        f"transact: {_name_of(work)} returned a lazy result ({type(parts[0]).__name__}), whose code would run after "
+        "the commit; nothing was written: finish all calls inside the function, and return plain values such as a list"
+    )
 
 
 def _name_of(work: Callable[..., Any]) -> str:

@@ -1,7 +1,10 @@
 """The client of a cluster. Every call finds the leader, is safe to repeat, and ends in time."""
 
 import asyncio
+import sys
+import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
 from types import TracebackType
@@ -120,7 +123,9 @@ def connect(
     """
     endpoints = parse_endpoints(addresses)
     dialer = TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses))
-    return Client(dialer, endpoints, timeout=timeout, login=Login(token, tls, insecure=insecure))
+    client = Client(dialer, endpoints, timeout=timeout, login=Login(token, tls, insecure=insecure))
+    client._closes_when_collected = True
+    return client
 
 
 class TcpDialer:
@@ -174,6 +179,8 @@ class Client(UsersClient, BackupClient):
     * `Refused`: the nodes don't serve this client, and say why, or they belong to another cluster than at first.
     * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
     """
+
+    _closes_when_collected = False  # set by `connect`; other clients are closed with their node or cluster
 
     def __init__(
         self,
@@ -486,8 +493,9 @@ class Client(UsersClient, BackupClient):
         """Return a transaction, which is committed at the end of its block. If the block raises, nothing is written.
 
             async with db.transaction() as tx:
-                if await tx.increment("stock", -1) >= 0:
-                    await tx.put("order/17", "teapot")
+                if await tx.increment("stock", -1) < 0:
+                    raise LookupError("sold out")
+                await tx.put("order/17", "teapot")
 
         The end of the block raises Conflict, and nothing is written, if a key that the transaction has read was changed
         by somebody else: `transact` runs it again then. `timeout` is for the whole transaction; without it, each of its
@@ -502,21 +510,24 @@ class Client(UsersClient, BackupClient):
         """Run `work(tx)` in a transaction, commit it, and return what `work` returned.
 
             async def reserve(tx):
-                return await tx.increment("seats", -1)
+                if (left := await tx.increment("seats", -1)) < 0:
+                    raise LookupError("sold out")
+                return left
 
             left = await db.transact(reserve)
 
         After a Conflict, `work` runs again, with pauses, until it is committed or `timeout` seconds are over. So keep
         everything out of it that must not happen several times, such as sending mail. It never runs again after an
-        OutcomeUnknown.
+        OutcomeUnknown. Each attempt gets a new `tx`. If `work` returns a lazy result, such as a generator, nothing is
+        written and InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self.timeout if timeout is None else timeout)
         while True:
             try:
                 async with tx:
-                    return await awaitable_result(work, work(tx))
+                    return await awaitable_result(work, tx)
             except Exception as error:
-                await tx.restart_after(error)
+                tx = await tx.next_attempt(error)
 
     # --- a machine of your own ---
 
@@ -649,7 +660,7 @@ class Client(UsersClient, BackupClient):
         """The calls of this client about objects."""
         from aegis_replication.client.object_calls import ObjectCalls
 
-        return ObjectCalls(self._exchange)
+        return ObjectCalls(self._exchange, self)
 
     # --- shards ---
 
@@ -752,6 +763,20 @@ class Client(UsersClient, BackupClient):
             self._exchange.close()
         await self._exchange.wait_closed()
         await self._replicas.links.wait_closed()
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Have the event loop close a client that was dropped while open. This never waits, on any thread."""
+        if not self._closes_when_collected or is_finalizing():
+            return
+        exchange = self._exchange
+        if exchange.is_closed or not exchange.has_loop:
+            return
+        is_connected = any(links.all() for links in self._all_links)
+        with suppress(RuntimeError):  # the loop has ended, and its sockets are collected with this client
+            exchange.loop.call_soon_threadsafe(lambda: asyncio.create_task(self.close()))
+        if is_connected:
+            message = f"unclosed client of {', '.join(exchange.endpoints)}: call close(), or use a with block"
+            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     async def __aenter__(self) -> Self:
         return self

@@ -57,7 +57,8 @@ class _Lane:
 class ObjectCalls:
     """The calls of one client about objects. Each goes to `node`, or without one to the node that served the last."""
 
-    def __init__(self, exchange: Exchange) -> None:
+    def __init__(self, exchange: Exchange, client: object = None) -> None:
+        self._client = client  # handles keep their client alive, since it is closed when it is collected
         self.last_node: NodeId = ""  # that served the call which returned last
         self._address = ""  # of the node in use; "": the first that the client was given
         self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them

@@ -21,6 +21,7 @@ from aegis_replication.engine.events import (
 )
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication.lifecycle import in_executor
 from aegis_replication.log import EntryId
 from aegis_replication.node.clock import now_seconds
 from aegis_replication.node.news import News
@@ -71,7 +72,7 @@ class SnapshotWork:
 
     async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
         """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
-        result = self._loop.run_in_executor(self._disk_threads, work, *arguments)
+        result = in_executor(self._disk_threads, work, *arguments)
         try:
             return await asyncio.shield(result)
         except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
@@ -240,7 +241,7 @@ class SnapshotWork:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
-        await self._loop.run_in_executor(None, self._disk_threads.shutdown)
+        await in_executor(None, self._disk_threads.shutdown)
 
 
 def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -495,8 +495,9 @@ class Client(UsersClient, BackupClient):
         """Return a transaction, which is committed at the end of its block. If the block raises, nothing is written.
 
             with db.transaction() as tx:
-                if tx.increment("stock", -1) >= 0:
-                    tx.put("order/17", "teapot")
+                if tx.increment("stock", -1) < 0:
+                    raise LookupError("sold out")
+                tx.put("order/17", "teapot")
 
         The end of the block raises Conflict, and nothing is written, if a key that the transaction has read was changed
         by somebody else: `transact` runs it again then. `timeout` is for the whole transaction; without it, each of its
@@ -508,21 +509,24 @@ class Client(UsersClient, BackupClient):
         """Run `work(tx)` in a transaction, commit it, and return what `work` returned.
 
             def reserve(tx):
-                return tx.increment("seats", -1)
+                if (left := tx.increment("seats", -1)) < 0:
+                    raise LookupError("sold out")
+                return left
 
             left = db.transact(reserve)
 
         After a Conflict, `work` runs again, with pauses, until it is committed or `timeout` seconds are over. So keep
         everything out of it that must not happen several times, such as sending mail. It never runs again after an
-        OutcomeUnknown.
+        OutcomeUnknown. Each attempt gets a new `tx`. If `work` returns a lazy result, such as a generator, nothing is
+        written and InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self._inner.timeout if timeout is None else timeout)
         while True:
             try:
                 with tx:
-                    return blocking_result(work, work(tx))
+                    return blocking_result(work, tx)
             except Exception as error:
-                tx.restart_after(error)
+                tx = tx.next_attempt(error)
 
     def machine(self, cls: type[StateMachine]) -> MachineProxy:
         """Return an object with the commands and queries of `cls`, the StateMachine class that the nodes replicate.

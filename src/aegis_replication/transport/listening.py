@@ -48,7 +48,12 @@ class Port:
         _serving.add(self)
         try:
             for each in self._sockets:
-                self._servers.append(await loop.create_server(factory, sock=each, backlog=backlog))
+                # Serving starts in a second step, so that `close` knows the server if that step is cancelled.
+                self._servers.append(await loop.create_server(factory, sock=each, backlog=backlog, start_serving=False))
+                await self._servers[-1].start_serving()
+        except asyncio.CancelledError:
+            self.close()
+            raise
         except OSError as error:
             self.close()
             raise _cannot_listen(self._setting, error) from None
