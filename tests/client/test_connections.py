@@ -147,6 +147,31 @@ def test_the_first_status_of_a_distant_client_has_all_nodes() -> None:
     run(story())
 
 
+def test_a_crowd_connects_although_handshakes_slow_each_other_down() -> None:
+    class Crowded(FakeCluster):
+        handshakes = 0
+
+        async def dial(self, address: str, **options: Any) -> Connection:
+            self.handshakes += 1
+            await asyncio.sleep(0.01)
+            await asyncio.sleep(seconds := min(0.03 * self.handshakes, 5))
+            self.handshakes -= 1
+            if seconds == 5:
+                raise Unavailable("no handshake within 5 s")
+            return await super().dial(address, **options)
+
+    async def write(cluster: FakeCluster) -> int:
+        async with cluster.client() as db:
+            return await db.increment("k")
+
+    async def story() -> None:
+        cluster = Crowded("a")
+
+        assert max(await asyncio.gather(*(write(cluster) for _ in range(200)))) == 200
+
+    run(story())
+
+
 def test_a_hanging_attempt_does_not_block_its_address() -> None:
     async def story() -> None:
         network = Network(FakeCluster("a"))

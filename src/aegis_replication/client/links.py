@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 from aegis_replication import wire
+from aegis_replication.client.dial_slots import dial_slot
 from aegis_replication.client.identity import ClusterIdentity
 from aegis_replication.client.loop_end import AtLoopEnd
 from aegis_replication.errors import Refused, Unavailable
@@ -111,7 +113,7 @@ class Links:
         if not attempts or loop.time() - max(attempts.values()) >= REDIAL_SECONDS:
             attempt = loop.create_task(self._dial(address))
             attempt.add_done_callback(partial(self._on_attempt_ended, address))
-            attempts[attempt] = loop.time()
+            attempts[attempt] = inf  # until it has a slot
         ended, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         self._check_open()
         if link := self._links.get(address):
@@ -127,14 +129,17 @@ class Links:
     async def _dial(self, address: str) -> None:
         """Make a new connection, enter it in the table, and cancel the other attempts for `address`."""
         now = asyncio.get_running_loop().time
-        began = now()
-        link = Link(address, began)
-        link.connection = await self._dialer.dial(
-            address,
-            timeout=DIAL_SECONDS,
-            on_replies=partial(self._on_replies, link),
-            on_lost=partial(self._on_lost, link),
-        )
+        attempts, attempt = self._attempts[address], asyncio.current_task()
+        assert attempt is not None, f"dialing {address} outside of a task"
+        async with dial_slot(address, REDIAL_SECONDS):
+            began = attempts[attempt] = now()
+            link = Link(address, began)
+            link.connection = await self._dialer.dial(
+                address,
+                timeout=DIAL_SECONDS,
+                on_replies=partial(self._on_replies, link),
+                on_lost=partial(self._on_lost, link),
+            )
         link.origin = link.origin or link.connection.hello.origin
         try:
             self._check_open()
@@ -146,9 +151,8 @@ class Links:
         link.heard_at = now()
         link.setup_seconds = min(link.heard_at - began, SETUP_SECONDS_MAX)
         self._links[address] = link
-        for other in self._attempts[address]:
-            if other is not asyncio.current_task():
-                other.cancel()
+        for other in attempts.keys() - {attempt}:
+            other.cancel()
 
     def _on_attempt_ended(self, address: str, attempt: "asyncio.Task[None]") -> None:
         """Forget an attempt to connect."""
@@ -223,15 +227,21 @@ class Links:
         self._is_closed = True
         if self._at_loop_end is not None:
             self._at_loop_end.cancel()
-        ends = [attempt.cancel for attempts in self._attempts.values() for attempt in attempts]
+        for attempt in self._running():
+            if not attempt.get_loop().is_closed():
+                attempt.cancel()
         links, self._links = self._links, {}
-        for end in (*ends, *(link.connection.close for link in links.values())):
+        for link in links.values():
             with suppress(RuntimeError):  # the event loop is closed
-                end()
+                link.connection.close()
+
+    def _running(self) -> "list[asyncio.Task[None]]":
+        """Return the attempts to connect that have not ended."""
+        return [attempt for attempts in self._attempts.values() for attempt in attempts]
 
     async def wait_closed(self) -> None:
         """Wait until the attempts and streams that `close` has stopped have ended."""
-        if running := [attempt for attempts in self._attempts.values() for attempt in attempts]:
+        if running := self._running():
             await asyncio.wait(running)
         await wait_streams_closed()
 
