@@ -143,7 +143,7 @@ class Router:
             return
         if self._leadership.leader is not None:
             self._send_all()
-        elif self._search is None or self._search.done():
+        elif self._exchange.calls and (self._search is None or self._search.done()):
             self._search = self._exchange.spawn(self._find_leader())
 
     def _send_all(self) -> None:
