@@ -6,6 +6,7 @@ import platform
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol, TypeAlias
@@ -13,15 +14,16 @@ from typing import Any, Protocol, TypeAlias
 from aegis_replication import wire
 from aegis_replication.access import digest_of
 from aegis_replication.client.tokens import read_token
+from aegis_replication.config.remembered import stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.consensus.config import RaftConfig
 from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.errors import ConfigError
+from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.ids import DATA_GROUP, NodeId
 from aegis_replication.node import Node, NodeOptions
 from aegis_replication.node.beginning import founding_settings
-from aegis_replication.node.cluster_kind import ask_if_sharded
+from aegis_replication.node.cluster_kind import greet_cluster
 from aegis_replication.node.figures import node_figures
 from aegis_replication.observability.metrics import Figure
 from aegis_replication.state_machine.base import Machine
@@ -31,7 +33,7 @@ from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.member_programs import describe_commands
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
-from aegis_replication.storage.directory import DirectoryStorage, has_identity, holds_data
+from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.kinds import ITERATIONS, TransportKind, with_scheme
 from aegis_replication.transport.listening import Port, take_port
@@ -51,27 +53,23 @@ async def make_node(config: NodeConfig) -> Node:
     """Return a node as `aegis node start` runs it, on its data directory and with ports for peers and clients.
 
     It isn't started yet. But its ports are taken, so that it can tell the others which ones the system has chosen.
-    A new node that is to join a cluster waits here until that cluster has said whether it is sharded.
+    A new node that is to join a cluster waits here until that cluster has said its name and whether it is sharded.
     Raises StorageError when the directory can't be used, and ConfigError for a configuration that can't work.
     """
-    founding_refusal = ""
-    if not (config.cluster.peers or config.cluster.join):
-        founding_refusal = (
-            f"{config.node.data} holds no data, and nothing says what this node is to be part of. If it held some, "
-            "look at the volume first. To begin a new cluster: "
-            f"--peers {config.node_id}={config.peer_advertise or 'HOST:PORT'}, and the other nodes; to join one that "
-            "runs: --join HOST:PORT"
-        )
-        if not holds_data(config.node.data):
-            raise ConfigError(founding_refusal)
+    config = with_stored_names(config)
+    founding_refusal = bootstrap_refusal(config)
+    if founding_refusal and not holds_data(config.node.data):
+        raise ConfigError(founding_refusal)
     raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
-    credentials = load_credentials(config.tls(), config.node_id)
-    rescue_file = config.node.rescue_token_file
-    rescue_digest = digest_of(read_token(rescue_file, "node.rescue_token_file").encode()) if rescue_file else b""
+    credentials, rescue_digest = preflight(config)
     with contextlib.ExitStack() as unless_made:
         # First for a new directory: a start that fails for a port leaves none behind.
         ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
-        is_sharded = not has_identity(config.node.data) and await _begins_sharded(config, shards, credentials)
+        is_new = not has_identity(config.node.data)
+        is_sharded = is_new and bool(shards.given)
+        if is_new and joins:
+            hello = await _wait_for_cluster(config, credentials)
+            config, is_sharded = config.with_value("cluster.name", hello.cluster, "cluster.join"), hello.is_sharded
         storage = open_storage(
             config.node.data, config.cluster.name, config.node_id, joins=joins, is_sharded=is_sharded
         )
@@ -121,6 +119,41 @@ async def make_node(config: NodeConfig) -> Node:
     return node
 
 
+def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
+    """Run the checks of a node's start that take no port or lock and write nothing.
+
+    Returns the TLS credentials and the digest of the rescue token. Raises ConfigError or StorageError.
+    """
+    config.raft_config()
+    credentials = load_credentials(config.tls(), config.node_id)
+    rescue_file = config.node.rescue_token_file
+    rescue_digest = digest_of(read_token(rescue_file, "node.rescue_token_file").encode()) if rescue_file else b""
+    if config.node.http:
+        with _importing_http("node.http", config.node.http):
+            import_module("aegis_replication.admin_http.metrics")
+            import_module("aegis_replication.admin_http.port")
+    data = Path(config.node.data).absolute()
+    if any(map(os.path.isfile, (data, *data.parents))):
+        raise StorageError(f"{data} is a file, or lies below one: check the path, name a directory")
+    if identity := stored_identity(config.node.data):
+        check_identity(str(data), identity, Identity(config.cluster.name, config.node_id, identity.incarnation))
+    elif config.cluster.peers:
+        config.shard_settings().check_founding(len(config.peers) + 1)
+    return credentials, rescue_digest
+
+
+def bootstrap_refusal(config: NodeConfig) -> str:
+    """Return why the node can't start on an empty directory; "" if it has peers or a cluster to join."""
+    if config.cluster.peers or config.cluster.join:
+        return ""
+    return (
+        f"{config.node.data} holds no data, and nothing says what this node is to be part of. If it held some, "
+        "look at the volume first. To begin a new cluster: "
+        f"--peers {config.node_id}={config.peer_advertise or 'HOST:PORT'}, and the other nodes; to join one that "
+        "runs: --join HOST:PORT"
+    )
+
+
 def port_makers(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[..., TcpClientPort]]:
     """Return the constructors of a node's transport to its peers, and of its port for clients."""
     if kind == "tcp":
@@ -141,15 +174,11 @@ def serve_health(node: Node, kind: TransportKind) -> None:
             port.server.health.checks.update(liveness=node.liveness, readiness=node.readiness)
 
 
-async def _begins_sharded(config: NodeConfig, shards: ShardSettings, credentials: Credentials | None) -> bool:
-    """Return whether a new directory is for a sharded cluster. Raises ConfigError if a founder's settings are bad."""
-    if config.cluster.join:
-        async with _answering_probes(config, "waits for the cluster that it is to join", credentials):
-            return await ask_if_sharded(
-                config.node_id, config.cluster.name, config.cluster.join, credentials, config.transport.kind
-            )
-    shards.check_founding(len(config.peers) + 1)
-    return bool(shards.given)
+async def _wait_for_cluster(config: NodeConfig, credentials: Credentials | None) -> wire.Hello:
+    """Return the handshake of the cluster that the node is to join, and answer probes until it arrives."""
+    name = config.cluster.name if config.names_cluster else ""
+    async with _answering_probes(config, "waits for the cluster that it is to join", credentials):
+        return await greet_cluster(config.node_id, name, config.cluster.join, credentials, config.transport.kind)
 
 
 async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> tuple[Port, Port]:

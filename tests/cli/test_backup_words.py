@@ -85,3 +85,11 @@ def test_recover_takes_one_directory_and_asks(aegis, backup, tmp_path):
     assert (nothing.code, two.code) == (endings.USAGE, endings.USAGE)
     assert alone.code == endings.CONFLICT
     assert "only voter already" in alone.err
+
+
+def test_restore_reads_a_backup_through_a_link(aegis, backup, tmp_path):
+    (tmp_path / "latest").symlink_to(backup)
+
+    ran = aegis("restore", str(tmp_path / "latest"), "--data", str(tmp_path / "r1"), "--name", "r1", "--cluster", "new")
+
+    assert ran.code == endings.OK, ran.err

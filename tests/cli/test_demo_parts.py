@@ -304,3 +304,15 @@ def test_a_started_node_that_does_not_come_is_told_with_the_end_of_its_log(no_pa
         StartedNodes(tmp_path, None, None, None).wait_answering("n1")
     with pytest.raises(Unavailable, match="n1 answers, and follows no leader after 30 s"):
         StartedNodes(tmp_path, *[following(None)] * 3).wait_answering("n1")
+
+
+def test_a_demo_takes_the_chosen_port_or_says_why_not(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_replication.demo.cluster._is_free", lambda port: port != 9112)
+
+    cluster = demo_cluster(tmp_path / "a", nodes=3, port=9000)
+
+    assert cluster.endpoints == "127.0.0.1:9000,127.0.0.1:9010,127.0.0.1:9020"
+    with pytest.raises(ConfigError, match="holds a demo on port 9000"):
+        demo_cluster(tmp_path / "a", nodes=3, port=9200)
+    with pytest.raises(ConfigError, match="needs port 9112"):
+        demo_cluster(tmp_path / "b", nodes=3, port=9100)

@@ -10,6 +10,7 @@ from aegis_replication.assembly import make_node
 from aegis_replication.config.loading import load_config
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.addresses import advertised_address, is_unreachable, is_wildcard
+from aegis_replication.wire import Hello
 
 PEERS = "n1=10.0.0.1:7481,n2=10.0.0.2:7481,n3=10.0.0.3:7481"
 
@@ -67,7 +68,8 @@ def test_where_nothing_says_how_clients_reach_one_of_several_nodes_it_is_asked_f
 
 
 async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aegis_replication.assembly.ask_if_sharded", AsyncMock(return_value=False))
+    hello = Hello("client", 1, 1, cluster="aegis")
+    monkeypatch.setattr("aegis_replication.assembly.greet_cluster", AsyncMock(return_value=hello))
     flags = {
         "cluster.node_id": "n1",
         "cluster.join": "127.0.0.1:1",

@@ -210,7 +210,7 @@ def _print_token(done: str, user: str, token: str, format: Format) -> None:
         with report(done):
             print_bytes(token.encode())
     record = {"user": user, "token_id": id, "token": token}
-    _print_done(f"{done}; token {id} is shown only this once", record, format)
+    _print_done(f"{done}; the token is shown only this once (token id {id})", record, format)
 
 
 def _print_done(done: str, record: dict[str, Any], format: Format) -> None:

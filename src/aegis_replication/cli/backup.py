@@ -1,4 +1,4 @@
-"""The commands that write a backup of a cluster, and found a new cluster from it."""
+"""The commands that write a backup of a cluster, and bootstrap a new cluster from it."""
 
 import time
 from pathlib import Path
@@ -9,6 +9,7 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli.loops import run
+from aegis_replication.cli.new_file import warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
 from aegis_replication.cli.progress import follow, progress
@@ -27,11 +28,11 @@ save_app = App(name="save", help_epilogue=examples("aegis snapshot save orders.b
 restore_app = App(
     name="restore",
     help_epilogue=examples(
-        "aegis snapshot restore orders.backup --data ./r1 --name r1 --cluster orders-restored",
+        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-restored",
         "aegis node start --name r1 --data ./r1 --cluster orders-restored --peer-listen 127.0.0.1:7481",
         "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
         "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
-        "aegis snapshot restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
+        "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
     ),
 )
 
@@ -63,22 +64,27 @@ def backup(
         Seconds for all of it.
     """
 
+    def size_bytes() -> int:
+        return file.stat().st_size
+
     async def main(shown: Progress) -> tuple[BackupHead, bool]:
         told = follow(shown, "backing up, bytes")
         async with target.connect() as database:
             head = await database.backup(file, overwrite=force, on_progress=told, timeout=within)
+            shown.update(size_bytes())
             shown.end()
             return head, any(node.object_count for node in await database.status(timeout=target.timeout))
 
     with progress() as shown:
         head, has_objects = run(main(shown))
+    warn_of_misleading_name(file, "aegis restore")
     if format.output == "table" and head.shards:
         say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) as of one moment")
     elif format.output == "table":
         say(f"aegis: {file}: cluster {head.cluster} up to entry {head.index} of term {head.term}, by {head.node}")
     else:
         with report(f"{file} is written"):
-            print_record({"path": str(file), **msgspec.structs.asdict(head)}, format.output)
+            print_record({"path": str(file), "size_bytes": size_bytes(), **msgspec.structs.asdict(head)}, format.output)
     if has_objects:
         say(f"aegis: the cluster's CRDT objects are not in it. Save them too: aegis crdt export {file}.objects")
     elif format.output == "table":
@@ -97,7 +103,7 @@ def restore(
     same_cluster: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> None:
-    """Found a new cluster from a backup: the data directory of its first node; the others join it.
+    """Bootstrap a new cluster from a backup: the data directory of its first node; the others join it.
 
     Nothing is ever restored over existing data. Clients' sessions come along, members, leases and objects don't.
 

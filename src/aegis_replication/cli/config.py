@@ -2,18 +2,24 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
+from aegis_replication.assembly import bootstrap_refusal, preflight
+from aegis_replication.cli.loops import loop_factory
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_bytes, print_json, print_rows, say
+from aegis_replication.client.tokens import read_token
 from aegis_replication.config.loading import load_config
+from aegis_replication.config.paths import path_warnings
+from aegis_replication.config.remembered import load_node_config, with_stored_names
 from aegis_replication.config.settings import NodeConfig, Peer, Row
-from aegis_replication.errors import ConfigError
-from aegis_replication.storage.directory import has_identity
+from aegis_replication.errors import ConfigError, IncompatibleVersion, StorageError
+from aegis_replication.storage.directory import holds_data
 
 app = App(
     name="config",
@@ -42,6 +48,8 @@ def show(
         Say who set each value.
     """
     settings = load_config(file)
+    with suppress(StorageError, IncompatibleVersion):  # `check` reports a directory that can't be read
+        settings = with_stored_names(settings)
     rows = [_as_taken(row, settings) for row in settings.rows()]
     if format.output == "json":
         print_json(_nested(rows, origin=origin))
@@ -55,6 +63,9 @@ def show(
 def check(file: File = None, /) -> None:
     """Say whether a node would start with FILE; exit code 2 and the reason if not.
 
+    Certificates, token files and the identity of the data directory are checked too. Ports are not, so the node may
+    be running.
+
     Parameters
     ----------
     file
@@ -62,12 +73,23 @@ def check(file: File = None, /) -> None:
     """
     if file is None:
         raise ConfigError("no configuration file: name one, or set AEGIS_CONFIG")
-    settings = load_config(file)
-    if settings.cluster.peers and not has_identity(settings.node.data):
-        settings.shard_settings().check_founding(len(settings.peers) + 1)
-    for note in settings.notes():
+    try:
+        settings = load_node_config(file, {})
+        preflight(settings)
+    except (StorageError, IncompatibleVersion) as error:
+        raise ConfigError(str(error)) from error
+    loop_factory(settings.node.loop)
+    if settings.node.join_token_file:
+        read_token(settings.node.join_token_file, "node.join_token_file")
+    shards = settings.shard_settings()
+    notes = settings.notes() + path_warnings(settings) + shards.range_warnings(shards.sharding)
+    if bootstrap_refusal(settings) and not holds_data(settings.node.data):
+        notes.append(f"{settings.node.data} holds no data, so the first start needs --peers or --join")
+    for note in notes:
         say(f"aegis: {file}: {note}")
-    say(f"aegis: {file} is good: node {settings.node_id} of cluster {settings.cluster.name}")
+    inherits_name = settings.cluster.join and not settings.names_cluster
+    cluster = "the cluster that it joins" if inherits_name else f"cluster {settings.cluster.name}"
+    say(f"aegis: {file} is good: node {settings.node_id} of {cluster}")
 
 
 @app.command(help_epilogue=examples("aegis config init > aegis.toml", "aegis config init aegis.toml"))

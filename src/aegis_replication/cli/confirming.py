@@ -10,7 +10,7 @@ def confirm(name: str, *, yes: bool) -> None:
     """Ask the user to type `name`, unless `yes` is given. Raises InvalidArgument if that isn't typed."""
     if yes:
         return
-    if not sys.stdin.isatty():
+    if sys.stdin is None or not sys.stdin.isatty():
         raise InvalidArgument("nothing was changed: without a terminal to ask at, say --yes as well")
     say(f"Type {name} to go on:")
     if sys.stdin.readline().strip() != name:

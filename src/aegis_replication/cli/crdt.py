@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.new_file import new_file
+from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
 from aegis_replication.cli.target import TARGET, Target
@@ -184,6 +184,7 @@ def export(
 
     with new_file(file, force=force) as sink:
         sink.write(exported := run(fetch()))
+    warn_of_misleading_name(file, "aegis crdt import")
     _print_transfer(file, "exported", count_objects(decode_export(exported)), format)
 
 

@@ -38,6 +38,7 @@ app = App(
         "aegis demo --check -o json",
         "aegis demo --check --tls",
         "aegis demo --check --transport grpc",
+        "aegis demo --port 9000",
         "aegis demo --shards 16",
         "aegis demo --shards 1 --strategy range --check",
         "aegis demo --shards 16 --add 1 --check",
@@ -61,6 +62,7 @@ def demo(
     lose: str | None = None,
     transport: Literal["tcp", "grpc"] = "tcp",
     tls: Annotated[bool, Parameter(negative=())] = False,
+    port: int | None = None,
     data: Path | None = None,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     format: Format = FORMAT,
@@ -89,6 +91,9 @@ def demo(
         How nodes and clients talk to each other.
     tls
         Let the nodes require TLS, with certificates that are made for them.
+    port
+        The first node's client port; else 7480, or the next free block. Each node takes three consecutive ports, ten
+        above those of the previous node.
     data
         Where the nodes' directories are made, and kept; else a temporary directory that is removed afterwards.
     loop
@@ -112,7 +117,15 @@ def demo(
     with (
         _directory(data) as directory,
         demo_cluster(
-            directory, nodes=nodes, shards=shards, strategy=strategy, loop=loop, http=http, tls=tls, transport=transport
+            directory,
+            nodes=nodes,
+            shards=shards,
+            strategy=strategy,
+            loop=loop,
+            http=http,
+            tls=tls,
+            transport=transport,
+            port=port,
         ) as cluster,
     ):
         if check:

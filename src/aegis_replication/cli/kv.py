@@ -1,7 +1,6 @@
 """The commands of `aegis kv`: read and write keys."""
 
 import os
-import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -21,8 +20,10 @@ from aegis_replication.cli.output import (
     shown,
     text_or_base64,
 )
+from aegis_replication.cli.streams import open_input, read_up_to
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.client.client import Client
+from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
 
@@ -126,18 +127,32 @@ def get(
     return endings.OK
 
 
-@app.command(name="del", help_epilogue=examples("aegis kv del hello"))
-def delete(key: str, /, *, consistency: WriteLevel = None, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Remove KEY; exit code 4 when it isn't there.
+@app.command(name="del", help_epilogue=examples("aegis kv del hello", "aegis kv del --prefix session/"))
+def delete(
+    key: str | None = None,
+    /,
+    *,
+    prefix: str | None = None,
+    consistency: WriteLevel = None,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> int:
+    """Remove KEY, or all keys with a prefix; exit code 4 when there is no such key.
 
     Parameters
     ----------
     key
         The key.
+    prefix
+        Remove all keys that begin with this. In a sharded cluster, each shard does so separately.
     consistency
         Who must show the write before this returns: a majority has it on disk (quorum), and every voter shows it (all).
         As the cluster is configured, if not given.
     """
+    if key is None and prefix is not None:
+        return _delete_prefix(prefix, consistency, target, format)
+    if key is None or prefix is not None:
+        raise InvalidArgument("give either KEY or --prefix PREFIX")
     version = _with_client(target, lambda db: db.delete(os.fsencode(key), consistency=consistency))
     if not version:
         return _not_there(key)
@@ -295,6 +310,22 @@ def list_(
         say(f"aegis: there is more: --after{joint}{as_word(last)}, or a higher --limit")
 
 
+def _delete_prefix(prefix: str, consistency: WriteLevel, target: Target, format: Format) -> int:
+    """Remove the keys that begin with `prefix`, report their number, and return the exit code."""
+    if not prefix:  # often an unset shell variable
+        raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
+    count = _with_client(target, lambda db: db.delete_range(prefix=os.fsencode(prefix), consistency=consistency))
+    if not count:
+        raise endings.NotFound(f"no key begins with {prefix!r}")
+    done = f"removed {count:,} key{'' if count == 1 else 's'}"
+    if format.output == "table":
+        say(f"aegis: {done}")
+    else:
+        with report(done):
+            print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, format.output)
+    return endings.OK
+
+
 async def _read_range(
     db: Client,
     prefix: str,
@@ -331,13 +362,19 @@ def _with_client(target: Target, use: Callable[[Client], Coroutine[Any, Any, Res
 
 
 def _value(value: str | None, file: Path | None) -> bytes:
+    """Return the value given as an argument or in a file. Reading stops at the highest limit that a node can have."""
     if (value is None) == (file is None):
         raise InvalidArgument("give the value either as VALUE or with --file, which takes - for a pipe")
     if file is None:
         return os.fsencode(value or "")
-    if str(file) == "-":
-        return sys.stdin.buffer.read()
-    return file.read_bytes()
+    with open_input(file) as source:
+        content = read_up_to(source, VALUE_BYTES_MAX + 1)
+    if len(content) > VALUE_BYTES_MAX:
+        raise InvalidArgument(
+            f"--file {file} has more than {VALUE_BYTES_MAX:,} bytes, the highest limit that "
+            "a cluster can set for a value (limits.value_bytes): split it over several keys"
+        )
+    return content
 
 
 def _not_there(key: str) -> int:

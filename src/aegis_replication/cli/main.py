@@ -8,13 +8,13 @@ import sys
 import threading
 import traceback
 from collections.abc import Sequence
-from difflib import get_close_matches
 from importlib.util import find_spec
 from typing import Any
 
 from aegis_replication import __version__
 from aegis_replication.cli import endings
 from aegis_replication.cli.output import discard_stdout
+from aegis_replication.cli.usage import usage_text
 from aegis_replication.errors import AegisError, cure_of
 from aegis_replication.observability.writing import tell
 
@@ -47,12 +47,13 @@ _COMMANDS = {
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
     "backup": ("backup:backup_app", "Write the state of a running cluster to a file."),
+    "restore": ("backup:restore_app", "Bootstrap a new cluster from a backup."),
     "status": ("status:app", "Who leads, who lags, how fast the disks are."),
     "bench": ("bench:app", "Measure durable writes and linearizable reads."),
     "verify": ("verify:app", "Judge real nodes under real faults, or a recorded history."),
     "simulate": ("simulate:app", "Run the replicas on simulated time, network and disks, with faults."),
     "replay": ("simulate:replay_app", "Run a recorded simulation again."),
-    "snapshot": ("snapshot:app", "Look into snapshots and backups; restore a backup."),
+    "snapshot": ("snapshot:app", "Look into snapshots and backups."),
     "wal": ("wal:app", "Look into the log of a stopped node."),
     "ring": ("ring:app", "Plan where keys live, without a cluster."),
     "cert": ("cert:app", "Make the certificates for TLS."),
@@ -171,7 +172,9 @@ def _failed(error: BaseException, debug: bool) -> int:
     while isinstance(error, BaseExceptionGroup):  # several tasks failed: the first tells what happened
         error = error.exceptions[0]
     if type(error).__module__.startswith("cyclopts"):
-        return _say(f"aegis: {_usage_text(error)}", endings.USAGE)
+        return _say(f"aegis: {usage_text(error)}", endings.USAGE)
+    if isinstance(error, MemoryError):
+        return _say("aegis: out of memory: give the command more memory, or a smaller input", endings.ERROR)
     if isinstance(error, OSError) and error.errno == errno.EMFILE:  # which file it was says nothing
         return _say(f"aegis: {TOO_MANY_FILES}", endings.ERROR)
     if isinstance(error, OSError) and error.filename and error.strerror and not isinstance(error, AegisError):
@@ -181,33 +184,6 @@ def _failed(error: BaseException, debug: bool) -> int:
     return _say(
         f"aegis: this is a bug of ours ({type(error).__name__}: {error}); --debug shows where", endings.ending_of(error)
     )
-
-
-def _usage_text(error: Any) -> str:
-    """Return the message of a cyclopts error on one line, and which help to read."""
-    if type(error).__name__ == "UnknownCommandError" and not getattr(error, "command_chain", None):
-        word = error.unused_tokens[0]
-        near = get_close_matches(word, _COMMANDS, n=1)
-        return f"unknown command {word!r}{f'; did you mean {near[0]}?' if near else ''} (see `aegis --help`)"
-    text = " ".join(str(error).split())
-    if type(error).__name__ == "UnusedCliTokensError":
-        words = " ".join(map(repr, error.unused_tokens))
-        text = f"{words}: more words than the command takes: is an option misspelled, or are quotes missing?"
-    chain = " ".join(getattr(error, "command_chain", None) or ())
-    if type(error).__name__ == "UnknownOptionError":
-        text = _unknown_option(error, takes_text=chain.startswith(("kv ", "shard lookup")))
-    return f"{text} (see `aegis {chain} --help`)" if chain else f"{text} (see `aegis --help`)"
-
-
-def _unknown_option(error: Any, *, takes_text: bool) -> str:
-    """Return the message for an option that the command doesn't have. `takes_text`: it has keys or values."""
-    name = (error.token.keyword or error.token.value).partition("=")[0]
-    options = [each for argument in error.argument_collection if argument.parse for each in argument.names]
-    if name in options:
-        return f"{name} stands behind --, where nothing is an option: put it before"
-    near = get_close_matches(name, options, n=1)
-    text = f"unknown option {name}; did you mean {near[0]}?" if near else f"unknown option {name}"
-    return f"{text}{' ' if near else ': '}put -- before a key or value that begins with a dash" if takes_text else text
 
 
 def _say(line: str, code: int, *notes: str) -> int:

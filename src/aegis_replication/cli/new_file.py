@@ -1,29 +1,46 @@
-"""Writing a file that appears under its name only when it is complete."""
+"""Check the name of a command's output file, and open the file."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
+from aegis_replication.cli.output import as_word, say
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.output_file import atomic_output, resolve_output
+
+_COMPRESSORS: Final = {
+    **{name: name for name in ("gzip", "bzip2", "xz", "lzma", "lz4", "zstd")},
+    **{"gz": "gzip", "bz2": "bzip2", "zst": "zstd", "br": "brotli"},
+}
+_OTHER_FORMATS: Final = {
+    *("csv", "tsv", "tab", "psv", "xls", "xlsx", "ods"),
+    *("xml", "html", "yaml", "yml", "toml", "sql"),
+    *("parquet", "avro", "orc", "arrow", "feather", "msgpack", "sqlite", "sqlite3"),
+    *("zip", "tar", "tgz", "txz", "7z", "rar", "gpg", "age"),
+}
 
 
-@contextmanager
-def new_file(file: Path, *, force: bool) -> Iterator[BinaryIO]:
-    """Yield FILE.part, and make it `file` durably after the block. Without `force`, an existing file is refused."""
-    if file.is_dir():
-        raise InvalidArgument(f"{file} is a directory: name a file")
-    if file.exists() and not force:
+def new_file(file: Path, *, force: bool) -> AbstractContextManager[BinaryIO]:
+    """Return `atomic_output(file)`. Without `force`, raises InvalidArgument if the file exists."""
+    if os.path.exists(resolve_output(file)) and not force:
         raise InvalidArgument(f"{file} exists: give another name, or --force")
-    temporary = file.with_name(file.name + ".part")
-    try:
-        with temporary.open("wb") as sink:
-            yield sink
-            sink.flush()
-            os.fsync(sink.fileno())
-        temporary.replace(file)
-        RealFiles().sync_directory(str(file.parent.resolve()))
-    finally:
-        temporary.unlink(missing_ok=True)
+    return atomic_output(file)
+
+
+def check_export_name(file: Path) -> None:
+    """Raise InvalidArgument if the extension of `file` stands for a format other than plain JSON Lines."""
+    extension = file.suffix[1:].lower()
+    if extension in _COMPRESSORS:
+        raise InvalidArgument(
+            f"{file}: an export is not compressed: name it .jsonl, or run  "
+            f"aegis export | {_COMPRESSORS[extension]} > {as_word(file)}"
+        )
+    if extension in _OTHER_FORMATS:
+        raise InvalidArgument(f"{file}: JSON lines are written, not {extension.upper()}: name it .jsonl")
+
+
+def warn_of_misleading_name(file: Path, reader: str) -> None:
+    """Warn if a file that only the command `reader` can read has the extension of a well-known format."""
+    if file.suffix[1:].lower() in {*_COMPRESSORS, *_OTHER_FORMATS, "json", "jsonl", "ndjson"}:
+        say(f"aegis: {file} is not a {file.suffix} file, despite its name: read it with `{reader}`")

@@ -17,6 +17,7 @@ from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
 from aegis_replication.client.tokens import Login, read_token
 from aegis_replication.config import NodeConfig
+from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config, remember_address
 from aegis_replication.errors import ConfigError
 from aegis_replication.joining import join as join_cluster
@@ -107,7 +108,7 @@ def start(
     Parameters
     ----------
     name
-        This node's name, such as n1.
+        This node's name, such as n1; else that of the data directory.
     data
         The data directory; made if it isn't there. One process at a time.
     listen
@@ -140,7 +141,8 @@ def start(
     priority
         Leadership goes to the node with the highest that has caught up; 0: never to this one.
     cluster
-        The cluster's name: nodes of another one are refused.
+        The cluster's name: nodes of another one are refused. Else that of the data directory or of the cluster to
+        join; aegis for a new cluster.
     config
         A configuration file (TOML).
     loop
@@ -217,7 +219,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     loop = asyncio.get_running_loop()
     _stop_on_signals(loop, stop)
     tell = _teller(settings, lines)
-    for note in settings.notes():
+    for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
     token_file = settings.node.join_token_file
     join_token = token_file and read_token(token_file, "node.join_token_file")
@@ -244,7 +246,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     ports += f", tls {credentials.tls.mode}" if credentials else ""
     tell(
         node.id,
-        f"of cluster {settings.cluster.name} is ready: {ports}, "
+        f"of cluster {node.options.cluster} is ready: {ports}, "
         f"data {settings.node.data}, loop {type(loop).__module__.partition('.')[0]}",
     )
     joining = asyncio.ensure_future(_join(node, settings, join_token))

@@ -3,7 +3,9 @@
 import base64
 import contextlib
 import errno
+import json
 import os
+import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,6 +17,8 @@ import msgspec
 from aegis_replication.observability.writing import printable, tell
 
 WIDTH_WITHOUT_TERMINAL = 200
+_BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII
+_WITHIN_LINE = re.compile(r"[^\n\t]+")
 
 Row = Mapping[str, Any]
 
@@ -69,7 +73,14 @@ def print_json(value: Any, *, indent: int = 2) -> None:
     text = msgspec.json.encode(value)
     if indent:
         text = msgspec.json.format(text, indent=indent)
-    _stdout(text + b"\n")
+    _stdout((escape_json(text) if _is_terminal() else text) + b"\n")
+
+
+def escape_json(encoded: bytes) -> bytes:
+    """Return equivalent JSON in which each unprintable character of a string is an escape sequence."""
+    return _BEYOND_ASCII.sub(
+        lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], encoded.decode()
+    ).encode()
 
 
 def print_rows(rows: Iterable[Row], output: str, *, columns: Sequence[str], titles: Mapping[str, str] = {}) -> None:
@@ -93,7 +104,9 @@ def print_record(record: Row, output: str, *, columns: Sequence[str] = (), title
 
 
 def print_bytes(value: bytes) -> None:
-    """Print a value as it is, and the end of the line."""
+    """Print a value and a newline. On a terminal, unprintable characters other than newline and tab are escaped."""
+    if _is_terminal():
+        value = _WITHIN_LINE.sub(lambda found: printable(found[0]), value.decode("utf-8", "backslashreplace")).encode()
     _stdout(value + b"\n")
 
 
@@ -150,7 +163,9 @@ def _print_table(rows: list[list[str]], titles: Sequence[str] | None) -> None:
     numeric = [all(_is_number(row[at]) for row in rows) for at in range(len(rows[0]))] if rows else []
     for at in range(len(titles or (rows[0] if rows else ()))):
         right = titles is not None and bool(numeric) and numeric[at]
-        table.add_column(titles[at] if titles else "", justify="right" if right else "left", overflow="fold")
+        table.add_column(
+            Text(printable(titles[at])) if titles else "", justify="right" if right else "left", overflow="fold"
+        )
     for row in rows:
         table.add_row(*map(Text, row))
     sys.stdout.flush()
@@ -165,8 +180,13 @@ def _is_number(text: str) -> bool:
     return text == "-" or text.replace(",", "").replace(".", "", 1).isdigit()
 
 
+def _is_terminal() -> bool:
+    """Return whether standard output is a terminal, also while a progress bar wraps the text stream."""
+    return getattr(sys.stdout, "buffer", sys.stdout).isatty()
+
+
 def _stdout(data: bytes) -> None:
-    """Return standard output for bytes, also where a test has replaced it by a text stream."""
+    """Write bytes to standard output, which may have been replaced by a text stream."""
     stream = getattr(sys.stdout, "buffer", None)
     if stream is None:
         sys.stdout.write(data.decode("utf-8", "backslashreplace"))

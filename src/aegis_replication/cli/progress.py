@@ -5,12 +5,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from aegis_replication.demo.progress import PlainProgress, Progress, rate_text
+from aegis_replication.observability.writing import printable, tell
 
 
 @contextmanager
 def progress() -> Iterator[Progress]:
     """Return the object to which the block reports its progress."""
-    shown: Progress = BarProgress() if sys.stderr.isatty() else PlainProgress()
+    shown: Progress = BarProgress() if sys.stderr.isatty() else PlainProgress(tell)
     try:
         yield shown
     finally:
@@ -18,14 +19,14 @@ def progress() -> Iterator[Progress]:
 
 
 def follow(shown: Progress, what: str) -> Callable[[int, int], None]:
-    """A phase for work that tells (done, total), and perhaps another total when it had to begin anew."""
-    begun = 0
+    """Return a callback for (done, total) that shows a phase, and a new phase whenever the work starts over."""
+    latest: int | None = None
 
     def told(done: int, total: int) -> None:
-        nonlocal begun
-        if begun != total:
-            begun = total
+        nonlocal latest
+        if latest is None or done < latest:
             shown.begin(what, total)
+        latest = done
         shown.update(done)
 
     return told
@@ -60,10 +61,11 @@ class BarProgress:
         self._rich.update(self._task, completed=done, rate=rate)
 
     def end(self) -> None:
+        self._rich.update(self._task, total=self._rich.tasks[self._task].completed)  # the total may be an estimate
         self._rich.stop_task(self._task)
 
     def say(self, line: str) -> None:
-        self._rich.console.print(line, markup=False, soft_wrap=True)
+        self._rich.console.print(printable(line), markup=False, soft_wrap=True)
 
     def close(self) -> None:
         self._rich.stop()

@@ -12,6 +12,7 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash import ALGORITHMS, BoundedLoad, HashRing, MovementPlan, Node, PlacementStats
 from aegis_replication.hash.base import PlacementBase
 from aegis_replication.hash.model import checked_node
+from aegis_replication.observability.writing import printable
 
 app = App(
     name="ring",
@@ -183,9 +184,9 @@ def lookup(
         rows.append(row)
     if why and format.output == "table":
         for row in rows:
-            print(f"{row['key']}: {', '.join(row['nodes'])}")
+            print(printable(f"{row['key']}: {', '.join(row['nodes'])}"))
             for step in row["steps"]:
-                print(f"  {step}")
+                print(printable(f"  {step}"))
     else:
         print_rows(rows, format.output, columns=("key", "nodes", "position"))
     for text in dict.fromkeys(text for row in rows for text in row["unmet"]):

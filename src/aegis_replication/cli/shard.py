@@ -171,9 +171,9 @@ def policy(
         None if replace_after is None else _milliseconds(replace_after),
         None if split_bytes is None else _size_bytes(split_bytes),
     )
-    sharding = _with_shards(target, lambda db: db.manage(request)).sharding
+    overview = _with_shards(target, lambda db: db.manage(request))
     with nullcontext() if request == SetPolicy() else report("the policy is set"):
-        print_record(msgspec.structs.asdict(sharding), format.output)
+        print_record(msgspec.structs.asdict(overview.sharding) | {"shard_count": len(overview.shards)}, format.output)
 
 
 def _milliseconds(text: str) -> int:

@@ -19,7 +19,7 @@ from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, 
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
 from aegis_replication.state_machine.two_phase import IGNORING_LOCKS
-from aegis_replication.storage.backup_file import BackupReader, is_backup
+from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_stream
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection, SnapshotView
 from aegis_replication.storage.snapshot_format import MAGIC
@@ -34,7 +34,7 @@ app = App(
     ),
 )
 app.command("aegis_replication.cli.backup:save_app", name="save", help="The same as `aegis backup`.")
-app.command("aegis_replication.cli.backup:restore_app", name="restore", help="Found a new cluster from a backup.")
+app.command("aegis_replication.cli.backup:restore_app", name="restore", help="The same as `aegis restore`.")
 
 
 @app.command(name="list", help_epilogue=examples("aegis snapshot list ./n1"))
@@ -136,10 +136,12 @@ def _only_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
 
 
 def _open(path: Path) -> SnapshotReader:
+    """Open a snapshot file. Raises InvalidArgument for a file of another kind."""
+    refuse_stream(path)
     with path.open("rb") as file:
         if file.read(len(MAGIC)) != MAGIC:
             raise InvalidArgument(f"{path} is no backup or snapshot, or its first bytes are damaged: name another file")
-    return SnapshotReader(RealFiles(), str(path))
+    return SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))
 
 
 def _facts(

@@ -4,9 +4,7 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import chain, islice
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal
 
@@ -14,11 +12,12 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.new_file import new_file
+from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import examples
-from aegis_replication.cli.output import say, text_or_base64
+from aegis_replication.cli.output import escape_json, say, text_or_base64
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.reading import FORMS, BadLine, Line, read_lines
+from aegis_replication.cli.streams import ReadAhead, open_input, write_all
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.client.client import Client
 from aegis_replication.demo.progress import Progress
@@ -41,6 +40,7 @@ export_app = App(
 )
 
 _SHOW_SECONDS = 0.1
+_WRITE_BYTES = 256 * 1024
 
 
 @import_app.default
@@ -80,14 +80,15 @@ def import_file(
     endings = [each.removeprefix(".").lower() for each in reversed(file.suffixes)]  # of people.csv.gz, too
     chosen: str | None = form or next((FORMS[each] for each in endings if each in FORMS), None)
     with ExitStack() as stack:
-        source: BinaryIO = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
+        source = stack.enter_context(open_input(file))
         if chosen is None:
             raise InvalidArgument(f"{file}: is it jsonl or csv? Say so with --as")
         total = 0 if str(file) == "-" else os.fstat(source.fileno()).st_size
         shown = stack.enter_context(progress())
-        lines = read_lines(source, str(file), chosen, from_line, encoding=encoding, tell=shown.say)
-        first = [*islice(lines, 1)]  # a file that can't be read is told before a cluster is looked for
-        job = _Import(chain(first, lines), str(file), shown, total)
+        lines = ReadAhead(
+            source, lambda stream: read_lines(stream, str(file), chosen, from_line, encoding=encoding, tell=shown.say)
+        )
+        job = _Import(lines, str(file), shown, total)
         count, seconds = run(job.run(target, in_flight), "auto")
     say(f"imported {count:,} keys in {seconds:.1f} s")
 
@@ -95,7 +96,7 @@ def import_file(
 class _Import:
     """Puts line after line, many under way at once, and knows up to where every line was acknowledged."""
 
-    def __init__(self, lines: Iterator[Line], name: str, shown: Progress, total_bytes: int) -> None:
+    def __init__(self, lines: ReadAhead[Line], name: str, shown: Progress, total_bytes: int) -> None:
         self._lines, self._name, self._shown, self._total_bytes = lines, name, shown, total_bytes
         self._waiting: dict[int, None] = {}  # numbers of lines sent and not yet answered, in order
         self._keys: dict[bytes, asyncio.Event] = {}  # keys in these lines, each with what tells that it is there
@@ -109,6 +110,7 @@ class _Import:
         began = time.monotonic()
         self._shown.begin("importing (bytes)", self._total_bytes)
         showing = asyncio.create_task(self._show())
+        self._lines.start()
         try:
             async with target.connect() as database, asyncio.TaskGroup() as putting:
                 for _ in range(in_flight):
@@ -125,6 +127,7 @@ class _Import:
             self._say_where_to_go_on("before the interruption:")
             raise
         finally:
+            self._lines.stop()
             showing.cancel()
         self._shown.update(self._read_bytes)
         self._shown.end()
@@ -134,7 +137,7 @@ class _Import:
         """Put lines until there are no more or one is bad. Lines that are under way are still answered."""
         while not self._bad:
             try:
-                line = next(self._lines, None)
+                line = await self._lines.take()
             except BadLine as error:
                 self._bad[self._taken + 1] = error
                 return
@@ -150,6 +153,7 @@ class _Import:
                 await database.put(line.key, line.value)
             except InvalidArgument as error:
                 self._bad[line.number] = BadLine(f"{self._name}: line {line.number}: {error}")
+                self._lines.stop()
                 return
             finally:
                 done.set()
@@ -190,18 +194,17 @@ def export_file(
     Parameters
     ----------
     file
-        Where to write it, whole or not at all; else standard output.
+        Where to write it, whole or not at all, readable by its owner only; else standard output.
     prefix
         Only keys that begin with this.
     force
         Write over an existing file.
     """
-    if file is not None and file.suffix.lower() == ".csv":
-        raise InvalidArgument(f"{file}: JSON lines are written, not CSV: name it .jsonl")
+    if file is not None:
+        check_export_name(file)
     with progress() as shown:
         if file is None:
             count = run(_export(sys.stdout.buffer, prefix, target, shown), "auto")
-            sys.stdout.buffer.flush()
         else:
             with new_file(file, force=force) as sink:
                 count = run(_export(sink, prefix, target, shown), "auto")
@@ -209,16 +212,25 @@ def export_file(
 
 
 async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) -> int:
+    """Write the keys that begin with `prefix` to `sink`, and return their number."""
     encode = msgspec.json.Encoder().encode
     chosen = os.fsencode(prefix) if prefix else None
-    count = 0
+    count, lines = 0, bytearray()
+
+    async def flush() -> None:
+        await write_all(sink, escape_json(bytes(lines)) if sink.isatty() else bytes(lines))
+        lines.clear()
+
     async with target.connect() as database:
         shown.begin("exporting", await database.count(prefix=chosen))
         async for item in database.scan(prefix=chosen):
-            sink.write(encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value)}) + b"\n")
+            lines += encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value)}) + b"\n"
+            if len(lines) >= _WRITE_BYTES:
+                await flush()
             count += 1
             if count % 1000 == 0:
                 shown.update(count)
+        await flush()
         shown.update(count)
         shown.end()
     return count

@@ -1,5 +1,6 @@
 """The command `aegis verify`: run real nodes under faults and judge their answers, or judge a recorded history."""
 
+import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.storage.output_file import resolve_output
 from aegis_replication.verify.history import load_history
 from aegis_replication.verify.judgement import judge
 from aegis_replication.verify.run import VerifyPlan, VerifyReport, faults_of
@@ -130,7 +132,7 @@ def verify(
 def _check_writable(history: Path) -> None:
     """Raise InvalidArgument if the history can't be written, before a long run begins."""
     try:
-        history.open("ab").close()
+        tempfile.TemporaryFile(dir=os.path.dirname(resolve_output(history))).close()
     except OSError as error:
         raise InvalidArgument(f"--history {history}: {error.strerror}: give a file that can be written") from None
 

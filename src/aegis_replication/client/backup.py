@@ -12,6 +12,7 @@ from aegis_replication import __version__, wire
 from aegis_replication.admin import Members, encode_admin
 from aegis_replication.client.arguments import seconds_of
 from aegis_replication.client.exchange import Exchange
+from aegis_replication.client.file_work import in_thread
 from aegis_replication.client.router import Router
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
@@ -55,7 +56,7 @@ class BackupClient:
         The backup holds every write that was acknowledged before the call. Reads and writes go on meanwhile. `restore`
         makes a new cluster of the file.
 
-        * `overwrite=True` replaces a file that is there already.
+        * `overwrite=True` replaces a file that is there already. A symbolic link is followed.
         * `on_progress` is called with the bytes copied so far, and the bytes in all.
         * `timeout` is for the whole backup, an hour unless given.
 
@@ -65,7 +66,7 @@ class BackupClient:
 
         A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
         for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
-        that `on_progress` is told are estimates.
+        in all are an estimate until the last call of `on_progress`.
 
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.
@@ -87,7 +88,7 @@ class BackupClient:
                 if head is None:
                     continue
                 try:
-                    await asyncio.get_running_loop().run_in_executor(None, file.finish)
+                    await in_thread(file.finish)
                     return head
                 except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
                     if was_damaged:
@@ -113,7 +114,6 @@ class BackupClient:
         self, snapshot: EntryId, file: BackupWriter, deadline: float, on_progress: OnBackup | None
     ) -> BackupHead | None:
         """Copy the snapshot to `file`. None if the serving node dropped it or no longer leads: begin again."""
-        loop = asyncio.get_running_loop()
         head: BackupHead | None = None
         offset = 0
         while head is None or offset < head.snapshot_bytes:
@@ -124,8 +124,8 @@ class BackupClient:
             if head is None:
                 now_ms = time.time_ns() // 1_000_000
                 head = BackupHead(cluster, node, DATA_GROUP, snapshot.term, snapshot.index, now_ms, total, __version__)
-                file.begin(head)
-            await loop.run_in_executor(None, file.append, data)
+                await in_thread(file.begin, head)
+            await in_thread(file.append, data)
             offset += len(data)
             if on_progress is not None:
                 on_progress(offset, total)

@@ -11,6 +11,7 @@ import msgspec
 
 from aegis_replication import __version__, wire
 from aegis_replication.client.exchange import ASK_SECONDS, Exchange
+from aegis_replication.client.file_work import in_thread
 from aegis_replication.client.routes import RouteTable
 from aegis_replication.errors import UNDECODABLE, AegisError, DeadlineExceeded, ProtocolError, Unavailable
 from aegis_replication.ids import CATALOG_GROUP, GroupId
@@ -80,7 +81,9 @@ class ShardBackup:
                 await self._ask_all(self._parts, Release(self._number), None)
             self._routes.refresh(ASK_SECONDS)
             await asyncio.sleep(_RETRY_SECONDS)
-        return await asyncio.to_thread(self._file.finish)
+        head = await in_thread(self._file.finish)
+        self._on_progress(head.snapshot_bytes, head.snapshot_bytes)
+        return head
 
     async def _freeze(self) -> BackupHead:
         """Have all groups frozen as of one moment, and return the head of the file."""
@@ -114,18 +117,17 @@ class ShardBackup:
     async def _copy(self, head: BackupHead) -> None:
         """Copy one part after the other into the file."""
         parts = self._in_order()
-        done, total = 0, sum(part.size_bytes for _, part in parts)
-        self._file.begin(head)
+        done, estimate = 0, sum(part.size_bytes for _, part in parts)
+        await in_thread(self._file.begin, head)
         for address, part in parts:
-            self._file.begin_part(part.group, part.meta)
+            await in_thread(self._file.begin_part, part.group, part.meta)
             offset = 0
             while piece := await self._read_piece(address, part, offset):
-                await asyncio.to_thread(self._file.append_piece, piece)
+                await in_thread(self._file.append_piece, piece)
                 offset += len(piece)
-                self._on_progress(done + min(offset, part.size_bytes), total)
-            self._file.end_part()
-            done += part.size_bytes
-        self._on_progress(total, total)
+                done += len(piece)
+                self._on_progress(done, max(done, estimate))
+            await in_thread(self._file.end_part)
 
     async def _read_piece(self, address: str, part: Part, offset: int) -> bytes:
         """Return the piece of a part that begins at `offset`; b"" behind the last one."""

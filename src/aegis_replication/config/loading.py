@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, Final, NamedTuple, get_args
 
 import msgspec
 
+from aegis_replication.config.paths import resolve_paths
 from aegis_replication.config.settings import (
     ALIASES,
     CLIENT_PORT,
@@ -30,6 +31,7 @@ from aegis_replication.transport.addresses import is_wildcard, parse_address
 from aegis_replication.transport.kinds import check_kind, without_scheme
 
 ENVIRONMENT_PREFIX: Final = "AEGIS_"
+_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2018\u2019\u201c\u201d\u200b]")
 
 
@@ -50,7 +52,7 @@ def load_config(
         _from_environment(os.environ if environment is None else environment),
         _from_flags(flags or {}),
     )
-    return _merged(sources)
+    return resolve_paths(_merged(sources))
 
 
 # --- where values come from -----------------------------------------------------------------------------------------
@@ -78,7 +80,11 @@ def _from_file(path: str | Path) -> Iterator[tuple[str, _Given]]:
 def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
     """Yield the settings in an open file, which errors call `path`."""
     origin = f"file {path}"
-    lines = [line.text.rstrip("\r\n") + "\n" for line in text_lines(file, path, "TOML", ConfigError)]
+    lines = []
+    for line in text_lines(file, path, "TOML", ConfigError):
+        if line.read_bytes > _FILE_BYTES_MAX:
+            raise ConfigError(f"{path}: over the limit of {_FILE_BYTES_MAX:,} bytes: name a configuration file")
+        lines.append(line.text.rstrip("\r\n") + "\n")
     try:
         tables = tomllib.loads("".join(lines))
     except tomllib.TOMLDecodeError as error:

@@ -1,6 +1,6 @@
-"""The address at which a node listened for its peers last, kept in its data directory for starts that name none.
+"""Settings that a restart may omit because the data directory has them: the names and the peer address.
 
-The others call the node there. If it came up at the default address instead, it would cut itself off.
+Peers dial the address of the last start. A node that came up at the default address instead would be unreachable.
 """
 
 import contextlib
@@ -13,6 +13,9 @@ import msgspec
 
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.settings import DEFAULT, NodeConfig
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.directory import has_identity, read_identity, storage_errors
+from aegis_replication.storage.files import RealFiles
 
 FILE_NAME: Final = "peer-address"
 
@@ -20,11 +23,28 @@ _KEYS: Final = ("node.peer_listen", "node.peer_advertise")
 
 
 def load_node_config(path: str | Path | None, flags: Mapping[str, Any]) -> NodeConfig:
-    """As load_config; where nothing says the node's own peer address, its data directory does."""
-    config = load_config(path, flags=flags)
+    """Return the result of `load_config`, with omitted names and peer addresses taken from the data directory."""
+    config = with_stored_names(load_config(path, flags=flags))
     if any(config.origin(key) != DEFAULT for key in _KEYS) or config.node_id in [p.id for p in config.cluster.peers]:
         return config
-    return load_config(path, flags={**flags, **_read(config.node.data)})
+    return with_stored_names(load_config(path, flags={**flags, **_read(config.node.data)}))
+
+
+def with_stored_names(config: NodeConfig) -> NodeConfig:
+    """Return `config` with the cluster's and the node's name, where omitted, taken from the data directory."""
+    if identity := stored_identity(config.node.data):
+        origin = f"directory {config.node.data}"
+        if not config.names_cluster:
+            config = config.with_value("cluster.name", identity.cluster, origin)
+        if not config.cluster.node_id:
+            config = config.with_value("cluster.node_id", identity.node, origin)
+    return config
+
+
+def stored_identity(directory: str) -> Identity | None:
+    """Return the identity of a data directory without locking it; None for a new one. Raises StorageError."""
+    with storage_errors(directory):
+        return read_identity(RealFiles(), directory) if has_identity(directory) else None
 
 
 def remember_address(config: NodeConfig) -> None:

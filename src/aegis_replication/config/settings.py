@@ -24,6 +24,7 @@ from aegis_replication.wire import Limits
 
 CLIENT_PORT: Final = 7480
 PEER_PORT: Final = 7481
+VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 DEFAULT: Final = "default"
 
 # --- the settings, one line each ------------------------------------------------------------------------------------
@@ -166,7 +167,7 @@ class TransportSection(_Section, frozen=True):
 class LimitsSection(_Section, frozen=True):
     """[limits]: how large things may be, and how many."""
 
-    value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=8 * 1024 * 1024)] = 1024 * 1024
+    value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=VALUE_BYTES_MAX)] = 1024 * 1024
     connections: Annotated[
         int, _unit("connections", "of all clients; fewer if open files are short", ge=1, le=1_000_000)
     ] = 8192
@@ -282,6 +283,17 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             self.node, listen=with_port(self.node.listen, clients), peer_listen=with_port(self.node.peer_listen, peers)
         )
         return msgspec.structs.replace(self, node=node)
+
+    @property
+    def names_cluster(self) -> bool:
+        """Whether the cluster's name was set. If not, a node takes it from its directory or the cluster it joins."""
+        return "cluster.name" in self.origins or self.cluster.name != ClusterSection().name
+
+    def with_value(self, key: str, value: Any, origin: str) -> "NodeConfig":
+        """Return a copy in which `origin` has set `key`, such as "cluster.name", to `value`."""
+        section, _, name = key.partition(".")
+        changed = msgspec.structs.replace(getattr(self, section), **{name: value})
+        return msgspec.structs.replace(self, **{section: changed}, origins={**self.origins, key: origin})
 
     def raft_config(self) -> RaftConfig:
         """What the consensus of this node is made with."""

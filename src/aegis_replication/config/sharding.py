@@ -66,16 +66,22 @@ class ShardSettings(msgspec.Struct, frozen=True):
         """Return a warning for each given setting that isn't the one in the cluster's catalog."""
         warnings = []
         for name, value in self.given.items():
-            if value != getattr(in_force, name):
+            if name == "shard_count" and in_force.strategy == "range":
+                warnings += self.range_warnings(in_force)
+            elif value != getattr(in_force, name):
                 advice = (
                     "change it with `aegis shard policy`, or correct this node's setting"
                     if name in _POLICY
                     else "it was fixed when the cluster began; correct this node's setting (see `aegis shard policy`)"
                 )
                 warnings.append(f"{name} = {value} has no effect, the cluster has {getattr(in_force, name)}: {advice}")
-        if in_force.strategy == "range" and self.given.get("shard_count", 1) not in (1, Sharding().shard_count):
-            warnings.append("shard_count has no effect: a cluster that is sharded by range begins with one shard")
         return warnings
+
+    def range_warnings(self, sharding: Sharding | None) -> list[str]:
+        """Return a warning if `sharding` is by range and several shards were asked for."""
+        if sharding and sharding.strategy == "range" and self.given.get("shard_count", 1) != 1:
+            return ["shard_count has no effect: a cluster that is sharded by range begins with one shard"]
+        return []
 
 
 def site_of(host: str, zone: str) -> Site:
@@ -91,6 +97,8 @@ def shard_arguments(shards: int | Sharding | None, host: str, zone: str) -> Shar
     given: dict[str, Any] = {}
     if isinstance(shards, Sharding):
         given = msgspec.structs.asdict(shards)
+        if shards.strategy == "range" and shards.shard_count == Sharding().shard_count:
+            del given["shard_count"]  # the default deserves no warning
     elif (count := whole_number(shards)) is not None:
         given = {"shard_count": count}
     elif shards is not None:

@@ -2,6 +2,7 @@
 
 import json
 import socket
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -32,10 +33,11 @@ def demo_cluster(
     http: bool = False,
     tls: bool = False,
     transport: TransportKind = "tcp",
+    port: int | None = None,
 ) -> LocalProcesses:
     """The processes of a demo, not started; a directory that held one before gives it its ports again.
 
-    With `http` each has a port for probes, too.
+    With `http` each has a port for probes, too. `port` is the first node's client port.
 
     Raises ConfigError when those are in use, or the directory holds something else.
     """
@@ -47,7 +49,9 @@ def demo_cluster(
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
     if not sharding and nodes not in (1, 3, 5, 7):
         raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even node more adds no safety")
-    ports = _remembered_ports(directory, nodes) or _choose_ports(nodes)
+    ports = _remembered_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
+    if port not in (None, ports[0]):
+        raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: leave --port out")
     directory.mkdir(parents=True, exist_ok=True)
     _remember_shards(directory, strategy if strategy == "range" else shards)
     (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
@@ -104,11 +108,23 @@ def _remembered_ports(directory: Path, nodes: int) -> list[int]:
     return ports
 
 
+def _ports_at(first: int, nodes: int) -> list[int]:
+    """Return each node's client and peer port, from `first` on. Raises ConfigError if one can't be used."""
+    highest = 65535 - _STEP * (nodes - 1) - _HTTP
+    if not 1 <= first <= highest:
+        raise ConfigError(f"--port {first}: give 1 to {highest}")
+    ports = [first + _STEP * node + which for node in range(nodes) for which in (0, 1)]
+    for port in (*ports, *(each + _HTTP for each in ports[::2])):
+        if not _is_free(port):
+            raise ConfigError(f"--port {first}: the demo needs port {port}, which is in use or reserved: give another")
+    return ports
+
+
 def _choose_ports(nodes: int) -> list[int]:
+    """Return the ports of the first free block."""
     for first in range(FIRST_PORT, FIRST_PORT + 20 * _BLOCK, _BLOCK):
-        ports = [first + _STEP * node + which for node in range(nodes) for which in (0, 1)]
-        if all(map(_is_free, [*ports, *(port + _HTTP for port in ports[::2])])):
-            return ports
+        with suppress(ConfigError):
+            return _ports_at(first, nodes)
     raise ConfigError(f"no free ports between {FIRST_PORT} and {FIRST_PORT + 20 * _BLOCK}: stop what runs there")
 
 

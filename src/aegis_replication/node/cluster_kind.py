@@ -1,4 +1,4 @@
-"""Asking a cluster whether it is sharded. A node that joins it has to know that before it makes its directory."""
+"""Ask a cluster for its name and whether it is sharded. A joining node needs both to create its directory."""
 
 import asyncio
 import logging
@@ -18,14 +18,17 @@ _ATTEMPT_SECONDS: Final = 3.0
 _PAUSE_SECONDS: Final = 0.5
 
 
-async def ask_if_sharded(
+async def greet_cluster(
     node: NodeId,
     cluster: str,
     addresses: Sequence[str],
     credentials: Credentials | None = None,
     kind: TransportKind = "tcp",
-) -> bool:
-    """Return whether the cluster that serves clients at `addresses` is sharded. Asks until one of its nodes answers."""
+) -> wire.Hello:
+    """Return the handshake of a node that serves clients at one of `addresses`. Retries until a node answers.
+
+    If `cluster` is empty, a cluster of any name is accepted.
+    """
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
     logged: list[str] = []
     while True:
@@ -45,7 +48,7 @@ async def ask_if_sharded(
                 errors.append(str(error))
             else:
                 connection.close()
-                return connection.hello.is_sharded
+                return connection.hello
         if errors != logged:
             logged = errors
             log.warning("node=%s: not a member yet, waits for the cluster to answer: %s", node, "; ".join(errors))

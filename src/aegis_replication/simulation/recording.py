@@ -11,6 +11,7 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidAr
 from aegis_replication.simulation.run import Report, Violation, make_play, mutated, violation_of
 
 RECORDING_FORMAT = 1
+_RECORDING_BYTES_MAX = 16 * 1024 * 1024
 
 
 class Recording(msgspec.Struct, frozen=True):
@@ -50,7 +51,8 @@ def save_recording(path: str | Path, report: Report) -> Recording:
 def load_recording(path: str | Path) -> Recording:
     """A recording. Raises InvalidArgument for anything else, IncompatibleVersion for one of a newer program."""
     try:
-        raw = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            raw = file.read(_RECORDING_BYTES_MAX)  # a longer file fails to decode
         head = msgspec.json.decode(raw)
         if isinstance(head, dict) and head.get("format", RECORDING_FORMAT) != RECORDING_FORMAT:
             raise IncompatibleVersion(

@@ -17,6 +17,7 @@ from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, Inc
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles, is_full
+from aegis_replication.storage.output_file import resolve_output
 from aegis_replication.storage.snapshot_format import CHECKSUM, Framing, is_sealed, pack_head, seal
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 
@@ -47,12 +48,13 @@ class BackupWriter:
     """Writes a backup to `path` + ".part". It gets its name when it is complete and verified."""
 
     def __init__(self, path: str, *, overwrite: bool = False, files: Files | None = None) -> None:
-        """Raises StorageError if the file exists, unless `overwrite` allows to replace it."""
+        """Raises StorageError if `path` is not a regular file or a link to one, or exists without `overwrite`."""
+        target = resolve_output(path, StorageError) if files is None else path
         if os.path.exists(path) and not overwrite:
             raise StorageError(
                 f"{path} exists already: name another file, or ask for it to be overwritten (--force, overwrite=True)"
             )
-        self.path, self._aside = path, f"{path}.part"
+        self.path, self._aside = target, f"{target}.part"
         self._files = files or RealFiles()
         self._handle = -1
         self._offset = self._synced = 0
@@ -156,8 +158,10 @@ class BackupReader:
     def __init__(self, path: str, *, files: Files | None = None) -> None:
         """Raises StorageError if there is no such file, CorruptRecord for damage, or IncompatibleVersion."""
         self.path = path
-        if files is None:  # links are followed here, since people keep one to their latest backup
-            files, path = RealFiles(), os.path.realpath(path)
+        files = files or RealFiles()
+        if isinstance(files, RealFiles):  # links are followed here, since people keep one to their latest backup
+            refuse_stream(path)
+            path = os.path.realpath(path)
         try:
             handle = files.open(path, "read")
             try:
@@ -278,5 +282,12 @@ class CorruptBackup(CorruptRecord):
 
 def is_backup(path: str | os.PathLike[str]) -> bool:
     """Does the file begin as a backup does? Raises OSError if it can't be read."""
+    refuse_stream(path)
     with open(path, "rb") as file:
         return file.read(len(_MAGIC)) == _MAGIC
+
+
+def refuse_stream(path: str | os.PathLike[str]) -> None:
+    """Raise StorageError if `path` is a pipe, socket or device. Backups and snapshots are read with random access."""
+    if os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path)):
+        raise StorageError(f"{path} is a pipe, socket or device: save its content to a regular file, and name that")

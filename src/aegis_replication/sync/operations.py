@@ -246,7 +246,7 @@ class BackupClient:
         The backup holds every write that was acknowledged before the call. Reads and writes go on meanwhile. `restore`
         makes a new cluster of the file.
 
-        * `overwrite=True` replaces a file that is there already.
+        * `overwrite=True` replaces a file that is there already. A symbolic link is followed.
         * `on_progress` is called with the bytes copied so far, and the bytes in all.
         * `timeout` is for the whole backup, an hour unless given.
 
@@ -256,7 +256,7 @@ class BackupClient:
 
         A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
         for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
-        that `on_progress` is told are estimates.
+        in all are an estimate until the last call of `on_progress`.
 
         Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
         at the beginning, within the time that any call of the client may take, or if the whole takes too long.

@@ -17,6 +17,7 @@ import msgspec
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
+from aegis_replication.storage.output_file import atomic_output
 
 OPERATIONS_MAX: Final = 5_000_000
 LINE_BYTES_MAX: Final = 1024 * 1024
@@ -85,11 +86,9 @@ class History:
     def save(self, path: Path) -> None:
         """Write the file, whole or not at all."""
         encode = msgspec.json.Encoder().encode
-        unfinished = path.with_name(path.name + ".unfinished")
-        with unfinished.open("wb") as file:
+        with atomic_output(path) as file:
             for record in self.records:
                 file.write(encode(record) + b"\n")
-        unfinished.replace(path)
 
 
 def load_history(path: Path) -> History:

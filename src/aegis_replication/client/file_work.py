@@ -1,0 +1,20 @@
+"""Run a client's file operations outside its event loop."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar, TypeVarTuple
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+
+
+async def in_thread(work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    """Call `work` in a thread. Cancellation waits for the call, so that cleanup never closes a file that is in use."""
+    running = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
+    try:
+        return await asyncio.shield(running)
+    finally:
+        while not running.done():
+            with suppress(asyncio.CancelledError, Exception):  # the first cancellation is raised
+                await asyncio.shield(running)

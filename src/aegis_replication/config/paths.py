@@ -1,0 +1,37 @@
+"""Resolve the relative paths of a configuration file: in the working directory first, then beside the file."""
+
+import os
+from typing import Final
+
+from aegis_replication.config.settings import NodeConfig
+
+_INPUT_FILES: Final = ("tls_cert", "tls_key", "tls_ca", "join_token_file", "rescue_token_file")
+
+
+def resolve_paths(config: NodeConfig) -> NodeConfig:
+    """Return `config` with the paths that exist only beside its file pointing there.
+
+    With `peers` or `join`, a missing data directory is valid, and is created in the working directory.
+    """
+    may_create = config.cluster.peers or config.cluster.join
+    for name in _INPUT_FILES if may_create else (*_INPUT_FILES, "data"):
+        if found := _only_beside_file(config, name):
+            config = config.with_value(f"node.{name}", found, config.origin(f"node.{name}"))
+    return config
+
+
+def path_warnings(config: NodeConfig) -> list[str]:
+    """Return a warning if the node would create its data directory although there is one beside the file."""
+    if found := _only_beside_file(config, "data"):
+        return [f"node.data means the new directory {os.path.abspath(config.node.data)}: to use {found}, name that"]
+    return []
+
+
+def _only_beside_file(config: NodeConfig, name: str) -> str | None:
+    """Return the path of a [node] setting relative to the file that sets it, if the path exists only there."""
+    path: str = getattr(config.node, name)
+    kind, _, file = config.origin(f"node.{name}").partition(" ")
+    if kind != "file" or not path or os.path.lexists(path):
+        return None
+    beside = os.path.join(os.path.realpath(os.path.dirname(file)), path)
+    return beside if os.path.exists(beside) else None
