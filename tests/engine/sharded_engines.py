@@ -41,7 +41,8 @@ SHARD = 2  # the first one: it begins on n1, n2 and n3, and n1 should lead it
 class ShardedEngines:
     """A cluster that has founded its shards and is at rest."""
 
-    def __init__(self, nodes=3, shards=1, *, sites=None, **settings):
+    def __init__(self, nodes=3, shards=1, *, sites=None, format_highest=1, **settings):
+        self.format_highest = format_highest
         self.now_ms = 1000.0
         self.founders = [f"n{number}" for number in range(1, nodes + 1)]
         self.sharding = Sharding(shard_count=shards, **settings)
@@ -63,7 +64,9 @@ class ShardedEngines:
         if is_new:
             self.disks[name] = MemoryStorage(Identity("aegis", name, next(self._numbers), joins=joins))
         disk = self.disks[name]
-        introduction = Introduction(disk.identity.incarnation, is_sharded=True, client_address=name)
+        introduction = Introduction(
+            disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
+        )
         options = NodeOptions(config=RaftConfig(name, self.founders), introduction=introduction)
         found = disk.recover()
         self.engines[name] = ShardedEngine(
@@ -162,7 +165,9 @@ class ShardedEngines:
 
     def put(self, key, value):
         body = put_body(key, value, self.generation_of(key))
-        assert self.ask_leader(wire.COMMAND, self.shard_of(key), body)[0] == wire.OK
+        status, version = self.ask_leader(wire.COMMAND, self.shard_of(key), body)
+        assert status == wire.OK
+        return version
 
     def get(self, key):
         body = wire.GENERATION.pack(self.generation_of(key)) + commands.encode_query(commands.Get(key))

@@ -142,6 +142,17 @@ def test_no_snapshot_before_the_heir_is_on_disk():
     assert_is_split(cluster)
 
 
+@pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3)])
+def test_from_format_3_on_a_new_shard_inherits_the_format_although_a_founder_is_down(parent, first):
+    cluster = filled(format_highest=parent)
+    cluster.kill("n3")
+
+    cluster.split(b"m")
+
+    assert cluster.raft("n1").configuration.format == parent
+    assert [cluster.raft(name, NEW).configuration.format for name in ("n1", "n2")] == [first, first]
+
+
 def test_a_first_snapshot_that_fails_is_written_again():
     cluster = filled()
     order_unsaved(cluster)

@@ -112,7 +112,16 @@ def test_a_learner_holds_it_back_as_a_voter_does() -> None:
     assert raft.configuration.format == 2
 
 
-def test_members_of_a_later_program_are_taken_one_step_at_a_time() -> None:
+def test_one_entry_raises_the_format_by_several_steps() -> None:
+    newest = Introduction(format_highest=FORMAT_HIGHEST)
+    raft = led(a=newest, b=newest, c=newest)
+
+    beat(raft)
+
+    assert (raft.log.get(raft.configuration_index).format, raft.configuration.format) == (1, FORMAT_HIGHEST)
+
+
+def test_the_format_rises_only_as_far_as_the_oldest_program_knows() -> None:
     later = Introduction(format_highest=9)
     raft = led(a=NEW, b=later, c=later)
 

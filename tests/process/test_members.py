@@ -323,7 +323,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")
 
-    why = "gives it no connection: n4 knows formats up to 1, this group writes format 2: start n4 with"
+    why = "gives it no connection: n4 knows formats up to 1, this group writes format 3: start n4 with"
     assert code == endings.ERROR
     assert why in talk
     assert why.replace("gives it", "gives n4") in listed

@@ -127,14 +127,14 @@ def add_introductions(
 
 
 def raise_format(configuration: Configuration, introductions: Mapping[NodeId, Introduction]) -> Configuration:
-    """Return `configuration` with the next format if each member says that it knows it; else itself.
+    """Return `configuration` with the newest format that all members support; itself if that format is no newer.
 
-    A member that is away counts as one that doesn't: it may come back as an older program, and there is no way back.
+    A member that is away blocks the change: it may come back as an older program, and there is no way back.
     """
     assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
-    wanted = configuration.format + 1
     told = [introductions.get(node) for node in configuration.members]
-    if all(each is not None and each.format_highest >= wanted for each in told):
+    wanted = min(0 if each is None else each.format_highest for each in told)
+    if wanted > configuration.format:
         return msgspec.structs.replace(configuration, format=wanted)
     return configuration
 

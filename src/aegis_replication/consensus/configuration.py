@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication.consensus.introduction import CHECKS_ACCESS, Cause, Introduction, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.ids import LogIndex, NodeId, Term
-from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
 
 
 class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -24,6 +24,9 @@ class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 INTERVENTIONS_KEPT = 8
 """How many interventions a configuration remembers: the latest ones."""
+
+_FIELDS_ALWAYS_WRITTEN = 11
+"""Fields after `origin` are omitted while unset, since founders of two releases must encode the same first entry."""
 
 _WITH_ACCESS = 100
 """Added to the format in the bytes of a configuration with access rules.
@@ -49,6 +52,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     origin: int = 0  # the first leader's directory: clusters that were begun apart differ in it, whatever their names
     placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
     access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
+    needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -64,12 +68,17 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         """Whether `node` has a vote in either half."""
         return node in self.voters or node in self.outgoing
 
+    def requiring_lift(self) -> "Configuration":
+        """Return this configuration with `needs_lift` set, in a format that excludes programs without the lift."""
+        return msgspec.structs.replace(self, needs_lift=True, format=max(self.format, FORMAT_COORDINATION))
+
     def encode(self) -> bytes:
         """The payload of a CONFIGURATION entry; equal configurations give equal bytes on every node."""
-        if self.access:
-            return _ENCODER.encode(msgspec.structs.replace(self, format=self.format + _WITH_ACCESS))
-        # Founders of two versions must make the same first entry, so groups that aren't shards leave `placement` out.
-        return _ENCODER.encode(msgspec.structs.astuple(self)[: -1 if self.placement else -2])
+        stored = msgspec.structs.replace(self, format=self.format + _WITH_ACCESS) if self.access else self
+        fields = list(msgspec.structs.astuple(stored))
+        while len(fields) > _FIELDS_ALWAYS_WRITTEN and not fields[-1]:
+            fields.pop()
+        return _ENCODER.encode(fields)
 
 
 def make_configuration(

@@ -81,6 +81,12 @@ class ReplicaView:
         return isinstance(self._role, Leader) and self._role.handover is None
 
     @property
+    def may_reconfigure(self) -> bool:
+        """Whether this replica leads, and may append a configuration now."""
+        role = self._role
+        return isinstance(role, Leader) and role.handover is None and not role.membership.change_refusal()
+
+    @property
     def deadline_ms(self) -> float:
         """When `Raft.tick` must be called at the latest."""
         return self._role.deadline_ms

@@ -17,6 +17,7 @@ from aegis_replication.engine.commands import Commands
 from aegis_replication.engine.comparison import StateComparison
 from aegis_replication.engine.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication.engine.events import Requested, SnapshotSaved
+from aegis_replication.engine.lifting import lift_revision
 from aegis_replication.engine.reads import Reads
 from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid
 from aegis_replication.engine.restoring import MachineStart, restore_machine
@@ -339,7 +340,13 @@ class Replica:
             self._resume_waiters(self.waits, effects)
         self._note_members(effects)
         self._serve_reads(output, effects)
+        if self._configuration is not None and self._configuration.needs_lift and self._lift(effects):
+            return True
         return self._has_more()
+
+    def _lift(self, effects: Effects) -> bool:
+        """Append the revision lift if this replica can do so now, and return whether it did."""
+        return lift_revision(self.raft, self.machine, self.commands, self.now_ms, self.wall_ms, effects)
 
     def _propose_commands(self) -> None:
         """Put the commands that wait into entries, if it is time for the next one."""

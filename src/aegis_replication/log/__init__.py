@@ -1,6 +1,7 @@
 """One group's replicated log: entries as bytes, the log in memory, and what storage is told and tells back."""
 
 from aegis_replication.log.frames import (
+    FORMAT_COORDINATION,
     FORMAT_HIGHEST,
     FORMAT_LOWEST,
     FRAME_HEADER_BYTES,
@@ -19,6 +20,7 @@ from aegis_replication.log.replicated import ReplicatedLog
 from aegis_replication.log.stored import HardState, LogWrite, RecoveredGroup, SnapshotMeta
 
 __all__ = [
+    "FORMAT_COORDINATION",
     "FORMAT_HIGHEST",
     "FORMAT_LOWEST",
     "FRAME_HEADER_BYTES",

@@ -14,11 +14,14 @@ from aegis_replication.errors import IncompatibleVersion, ProtocolError
 from aegis_replication.ids import GroupId, LogIndex, Term
 
 FORMAT_LOWEST = 1
-FORMAT_HIGHEST = 2
+FORMAT_HIGHEST = 3
 """The formats that this program reads and writes. A frame names its own, and with it the rules by which its commands
 are applied (2: the results that sessions remember are bounded by bytes). A leader writes the one that its group's
 configuration names, so that all replicas turn to a new one at the same entry.
 """
+
+FORMAT_COORDINATION = 3
+"""The first format with the revision lift, and in which a split-off shard inherits the format of its parent."""
 
 
 def check_format(format: int, whose: str) -> None:

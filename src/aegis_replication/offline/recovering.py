@@ -4,6 +4,7 @@ That breaks a promise of Raft: writes that only the lost voters had are gone, ac
 
 * it happens only at an operator's request;
 * the configuration keeps a note of it, which every later member can read;
+* the group lifts its revision before the next write, so that the lost versions are not issued again;
 * the survivor gets a new incarnation. Lost voters that turn up again don't take it for the member that they knew.
 """
 
@@ -139,7 +140,7 @@ def recover_alone(
             format=old.format,
             access=old.access,
             origin=identity.incarnation,  # from now on the logs of lost voters count as those of another cluster
-        )
+        ).requiring_lift()
         term = found.hard_state.term + 1  # later than any that this node has seen
         stamp = last_stamp(found) + 1
         payload, format = configuration.encode(), old.format

@@ -48,11 +48,12 @@ class Refounding(msgspec.Struct):
             founders=tuple(names),
             addresses={node: addresses[node] for node in names if node in addresses},
             interventions=(*members.interventions, note)[-INTERVENTIONS_KEPT:],
+            needs_lift=False,  # the catalog issues no versions
         )
         return _with_configuration(meta, configuration), list(machine.freeze())
 
     def _configuration(self, meta: SnapshotMeta, voters: Iterable[NodeId]) -> Configuration:
-        """Return the configuration of `meta` with `voters` as its only members, and without a lease."""
+        """Return the configuration of `meta` with `voters` as its only members, no lease, and a lift due."""
         names = tuple(sorted(voters))
         return replace(
             decode_configuration(meta.configuration),
@@ -65,7 +66,7 @@ class Refounding(msgspec.Struct):
             founders=(),
             lease_ms=0,
             origin=self.origin,
-        )
+        ).requiring_lift()
 
 
 def _with_configuration(meta: SnapshotMeta, configuration: Configuration) -> SnapshotMeta:

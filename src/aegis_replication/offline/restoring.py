@@ -14,7 +14,7 @@ from aegis_replication.consensus.changes import MEMBERS_MAX
 from aegis_replication.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId, node_id
-from aegis_replication.log import SnapshotMeta, check_format
+from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
 from aegis_replication.offline.refounding import Refounding, save_snapshot
 from aegis_replication.state_machine.catalog import catalog_machine, catalog_of
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -123,8 +123,8 @@ def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now
     if len(founders) == 1:
         new = Refounding({identity.node: identity.incarnation}, identity.incarnation)
     else:
-        # Each founder must compute the same bytes. Another file or list gives another origin, which is refused.
-        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders)))
+        # Each founder must compute the same bytes. Another file, list or format gives an origin that is refused.
+        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders, FORMAT_COORDINATION)))
         new, now_ms = Refounding(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
     machine.restore(backup.pieces())
     catalog = catalog_of(machine)
@@ -151,7 +151,7 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
         format=old.format,
         access=old.access,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
-    )
+    ).requiring_lift()
     return msgspec.structs.replace(
         backup.meta, configuration=configuration.encode(), configuration_index=backup.meta.index
     )

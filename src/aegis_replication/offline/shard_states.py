@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication.ids import GroupId
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.base import finish
@@ -75,6 +76,8 @@ class ShardStates:
         self._resolve(machine, [each for each in state.intents.prepared if anchor_of(each) not in self.shards])
         untold = [(each, other) for each, record in state.intents.records.items() for other in record.untold]
         _carry_out(machine, Forget(tuple(item for item in untold if item[1] not in self.shards)))
+        if state.split_off is not None:
+            state.split_off = _requiring_lift(state.split_off)
         return machine
 
     def _inherit(self, parent: GroupId, shard: Shard) -> SessionMachine | None:
@@ -101,6 +104,11 @@ class ShardStates:
     def _resolve(self, machine: SessionMachine, transactions: Iterable[TransactionId]) -> None:
         """Commit the prepared transactions whose commit is on record in some copy, and abort the others."""
         _carry_out(machine, Resolve(tuple((each, each in self._committed) for each in transactions)))
+
+
+def _requiring_lift(split_off: SplitOff) -> SplitOff:
+    """Return `split_off` marked for a revision lift: its shard may have taken writes on the lost nodes."""
+    return replace(split_off, needs_lift=True, entry_format=max(split_off.entry_format, FORMAT_COORDINATION))
 
 
 def _loaded(split_off: SplitOff | None) -> SessionMachine:

@@ -9,6 +9,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.ids import NodeId
 from aegis_replication.log import EntryId, HardState
 from aegis_replication.offline import restoring
+from aegis_replication.simulation import lifts
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, SimulatedDisk
@@ -18,7 +19,7 @@ from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
-COUNTED: Final = ("backup_taken", "backup_restored")
+COUNTED: Final = ("backup_taken", "backup_restored", *lifts.COUNTED)
 
 _FILE: Final = f"{ROOT}/cluster.backup"
 _PAUSE_MS: Final = 300.0  # at most, between two backups
@@ -140,10 +141,13 @@ def begin_anew(cluster: Cluster, clerk: Clerk, workload: Workload, random: Rando
     answered = _last_of_each_session(cluster, clerk.newest)
     for name in cluster.nodes:
         cluster.retire(name)
+    issued = lifts.highest_version(cluster)
+    cluster.upgrade_all()
     cluster.watch.go_back(GROUP, clerk.newest.index)
     first = _restore(cluster, clerk, clerk.newest, random)
     cluster.recover()
     _check_state(cluster, workload, clerk.newest)
+    lifts.check_next_version(cluster, issued)
     second = cluster.add_node()
     wishes: list[Wish] = [Question(wire.COMMAND, command) for command in answered]
     wishes.append(AddLearner(second.node, second.introduction.peer_address, promote=True))
@@ -189,7 +193,7 @@ def _restore(cluster: Cluster, clerk: Clerk, snapshot: EntryId, random: Random) 
     shadow.hard_state = HardState(snapshot.term)
     shadow.name_snapshot(snapshot)
     host.renew(clerk.disk, restored.incarnation)
-    cluster.start(host.node)
+    lifts.start_with_power_cuts(cluster, host.node)
     return host.node
 
 

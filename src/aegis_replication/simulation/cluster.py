@@ -21,7 +21,7 @@ from aegis_replication.engine.events import PeerDisconnected
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvalidArgument, InvariantBroken, OutcomeUnknown, Unavailable
 from aegis_replication.ids import GroupId, NodeId
-from aegis_replication.log import EntryId
+from aegis_replication.log import FORMAT_HIGHEST, EntryId
 from aegis_replication.simulation.checkers.watch import Watch
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
@@ -193,6 +193,12 @@ class Cluster:
             client.nodes.append(name)
         self.start(name)
         return host
+
+    def upgrade_all(self) -> None:
+        """Give all nodes the newest program from their next start on, including nodes that are added later."""
+        self._config = self._config.replace(format_highest=FORMAT_HIGHEST)
+        for host in self.hosts.values():
+            host.upgrade()
 
     def wipe(self, node: NodeId) -> None:
         """Stop a node and replace its disk by an empty one."""

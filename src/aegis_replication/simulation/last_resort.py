@@ -8,6 +8,7 @@ from aegis_replication.errors import ChangeRefused, InvariantBroken
 from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import LogWrite, RecoveredGroup
 from aegis_replication.offline import recovering
+from aegis_replication.simulation import lifts
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, PowerCut
 from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
@@ -44,10 +45,13 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
             cluster.crash(name, losing="unsynced")
         else:
             cluster.retire(name)
+    issued = lifts.highest_version(cluster) + 1  # the survivor can't know that the lost voters took no further write
+    cluster.upgrade_all()
     _recover(cluster, survivor, random)
-    cluster.start(survivor)
+    lifts.start_with_power_cuts(cluster, survivor)
     cluster.wait_until(lambda: _leads(cluster, survivor), "survivor that leads alone")
     _check(cluster, survivor, before, workload)
+    lifts.check_next_version(cluster, issued)
     _grow(cluster, survivor)
 
 

@@ -1,4 +1,4 @@
-"""Who runs which program in a run? Some begin with the one before this, and are upgraded node by node under way."""
+"""Who runs which program in a run? Some begin with the oldest one, and are upgraded node by node under way."""
 
 from random import Random
 from typing import Final
@@ -23,7 +23,7 @@ def draw_upgrade_plan(random: Random, *, is_off: bool) -> UpgradePlan:
     """Most runs have one program only; half of the others get through with all nodes."""
     if is_off or random.random() > 0.35:
         return UpgradePlan(FORMAT_HIGHEST)
-    return UpgradePlan(FORMAT_HIGHEST - 1, random.choice((150.0, 400.0, 1500.0)))
+    return UpgradePlan(FORMAT_LOWEST, random.choice((150.0, 400.0, 1500.0)))
 
 
 class Upgrades:

@@ -89,7 +89,7 @@ class BatchResult(_Result, frozen=True):
 
 
 class MachineStats(_Result, frozen=True):
-    """How many keys there are, and the machine's revision: how many commands have written something so far."""
+    """How many keys there are, and the machine's revision, which rises with each command that writes."""
 
     keys: int
     revision: int
@@ -267,6 +267,22 @@ class Batch(Message, frozen=True, tag=7):
 
 
 Command: TypeAlias = Operation | Batch
+
+
+class Lift(Message, frozen=True, tag=16):
+    """Raise the revision to at least `revision`. Only leaders log it, after a restore or recovery. Result: None."""
+
+    revision: int
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: existing keys keep their versions."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand("only a leader makes a Lift, after a restore or a recovery")
 
 
 def _validate_comparison(condition: CompareAndSet | Condition) -> None:

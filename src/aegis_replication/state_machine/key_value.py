@@ -36,6 +36,7 @@ from aegis_replication.state_machine.commands import (
     GetMany,
     Increment,
     Keys,
+    Lift,
     MachineStats,
     Operation,
     Put,
@@ -132,7 +133,7 @@ class KeyValueMachine:
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._writes = self._write_handlers()
-        self._handlers = dict(self._writes)
+        self._handlers = self._writes | {Lift: self._lift}
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
             GetMany: self._get_many,
@@ -147,7 +148,7 @@ class KeyValueMachine:
 
     @property
     def revision(self) -> int:
-        """How many commands have written something."""
+        """The counter from which versions are issued. It rises with each command that writes, and with a Lift."""
         return self._revision
 
     def check(self, command: Message) -> None:
@@ -183,6 +184,10 @@ class KeyValueMachine:
         self._handlers.update(self._writes)
 
     # --- commands ---
+
+    def _lift(self, command: Lift) -> None:
+        """Raise the revision past the versions that a restore or recovery has lost."""
+        self._revision = max(self._revision, command.revision)
 
     def _put(self, command: Put) -> int:
         """Set a key; returns its new version."""

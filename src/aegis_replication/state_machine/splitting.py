@@ -12,6 +12,7 @@ import msgspec
 
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.ids import SessionId
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import DeleteRange
@@ -27,6 +28,7 @@ from aegis_replication.state_machine.two_phase import Vote
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
 
 _FORMAT_WITH_GENERATION: Final = 3
+_FORMAT_WITH_INHERITANCE: Final = 4
 _PIECE_BYTES: Final = 128 * 1024
 """The size of the pieces that are split off. It decides states: never change it."""
 
@@ -35,6 +37,7 @@ _RUNS: Final = 1_024
 
 _encode = msgspec.msgpack.Encoder().encode
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
+_INHERITANCE: Final = msgspec.msgpack.Decoder(tuple[bytes, int, bool])  # at, entry_format, needs_lift
 
 
 class Split(Message, frozen=True, tag=13):
@@ -93,6 +96,17 @@ class SplitOff(msgspec.Struct, frozen=True):
     at: bytes  # the new shard's first token
     generation: int  # of both shards after the split
     pieces: tuple[bytes, ...]  # a snapshot of a key-value machine
+    # For the new shard's first configuration, which must be the same on every node.
+    entry_format: int = FORMAT_LOWEST
+    needs_lift: bool = False
+
+    def freeze(self) -> list[bytes]:
+        """Return the pieces with which the parent's snapshot begins."""
+        count = 1 + len(self.pieces)
+        if self.entry_format < FORMAT_COORDINATION:
+            return [_head(self.generation, count), self.at, *self.pieces]
+        inheritance = _encode((self.at, self.entry_format, self.needs_lift))
+        return [_head(self.generation, count, _FORMAT_WITH_INHERITANCE), inheritance, *self.pieces]
 
     def first_snapshot(self) -> Iterator[bytes]:
         """Return the pieces of the new shard's first snapshot. They are the same on every node."""
@@ -102,7 +116,7 @@ class SplitOff(msgspec.Struct, frozen=True):
 class ShardState(Participant):
     """A Participant that counts its splits, and keeps what the last one took out until that is released."""
 
-    __slots__ = ("generation", "split_off")
+    __slots__ = ("_entry_format", "generation", "split_off")
 
     def __init__(
         self,
@@ -111,9 +125,15 @@ class ShardState(Participant):
         store: OrderedStore | None = None,
     ) -> None:
         super().__init__(limits, close, store)
+        self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.generation = 1
         self.split_off: SplitOff | None = None
         self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
+
+    def begin(self, entry: Entry) -> None:
+        """Note the time and the format of the entry whose commands come next."""
+        super().begin(entry)
+        self._entry_format = entry.format
 
     def weigh(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
@@ -137,7 +157,9 @@ class ShardState(Participant):
         self._revision = revision
         self.generation += 1
         head = _encode((self.kind, FORMAT_VERSION, revision, count - len(self)))
-        self.split_off = SplitOff(command.at, self.generation, (head, *pieces))
+        # In earlier formats, a member may run a release that begins each new shard with the lowest format.
+        inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
+        self.split_off = SplitOff(command.at, self.generation, (head, *pieces), inherited)
         return True
 
     def _take_range(self, at: bytes) -> Steps:
@@ -170,23 +192,22 @@ class ShardState(Participant):
         """Return a consistent copy of the state. After a split, the generation and what is split off come first."""
         if self.generation == 1:
             return super().freeze()
-        kept = [self.split_off.at, *self.split_off.pieces] if self.split_off else []
-        return chain([_head(self.generation, len(kept))], kept, super().freeze())
+        return chain(self.split_off.freeze() if self.split_off else [_head(self.generation, 0)], super().freeze())
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
         """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         first = next(stream, b"")
         kind, format_version, generation, count = _HEAD.decode(first)
-        if (kind, format_version) != (self.kind, _FORMAT_WITH_GENERATION):
+        if kind != self.kind or format_version not in (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE):
             stream, generation, count = chain([first], stream), 1, 0
         kept = []
         for _, piece in zip(range(count), stream):
             kept.append(bytes(piece))
             yield
+        split_off = _read_split_off(format_version, generation, kept) if kept else None
         yield from super().restore_in_steps(stream)
-        self.generation = generation
-        self.split_off = SplitOff(kept[0], generation, tuple(kept[1:])) if kept else None
+        self.generation, self.split_off = generation, split_off
 
 
 def shard_state_of(machine: Machine) -> ShardState:
@@ -197,6 +218,14 @@ def shard_state_of(machine: Machine) -> ShardState:
     return inner
 
 
-def _head(generation: int, pieces: int) -> bytes:
+def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -> SplitOff:
+    """Return the SplitOff in the pieces that `SplitOff.freeze` wrote after the head."""
+    if format_version == _FORMAT_WITH_GENERATION:
+        return SplitOff(pieces[0], generation, tuple(pieces[1:]))
+    at, entry_format, needs_lift = _INHERITANCE.decode(pieces[0])
+    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift)
+
+
+def _head(generation: int, pieces: int, format_version: int = _FORMAT_WITH_GENERATION) -> bytes:
     """Return the first piece of a state that has split or was split off."""
-    return _encode((KEYS_AND_VALUES, _FORMAT_WITH_GENERATION, generation, pieces))
+    return _encode((KEYS_AND_VALUES, format_version, generation, pieces))

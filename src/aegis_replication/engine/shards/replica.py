@@ -196,7 +196,7 @@ class ShardReplica(Replica):
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
             self._inherited = split_off
-            meta = self.snapshots.saving = first_snapshot(self._placement)
+            meta = self.snapshots.saving = first_snapshot(self._placement, split_off)
             effects.snapshot_requests.append(SaveSnapshot(self.group, meta, split_off.first_snapshot(), is_urgent=True))
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:

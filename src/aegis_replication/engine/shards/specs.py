@@ -16,6 +16,7 @@ from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog, Placement, Sha
 from aegis_replication.shard.planning import Site
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.catalog import shard_machine
+from aegis_replication.state_machine.splitting import SplitOff
 
 _REPLICAS_PER_STRETCH: Final = 16
 _STRETCH_MAX: Final = 10
@@ -76,10 +77,11 @@ def first_configuration(placement: Placement) -> Configuration | None:
     return None if placement.settled_version else Configuration(placement.settled_voters, placement=1)
 
 
-def first_snapshot(placement: Placement) -> SnapshotMeta:
+def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
     """Return the head of the snapshot that a shard has in the place of a first entry if it was split off."""
     configuration = first_configuration(placement)
     assert configuration is not None, f"shard {placement.shard.id} isn't new"
+    configuration = replace(configuration, format=split_off.entry_format, needs_lift=split_off.needs_lift)
     return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
 
 

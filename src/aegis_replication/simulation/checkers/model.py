@@ -16,7 +16,7 @@ from aegis_replication.wire import INVALID, NOT_AN_INTEGER, REFUSED, SESSION_EXP
 
 _encode = msgspec.msgpack.Encoder().encode
 _plain = msgspec.msgpack.Decoder().decode
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, ask.Command | None]]).decode
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, ask.Command | ask.Lift | None]]).decode
 
 Answer = Any
 """A result as plain values (Swap as [succeeded, version]), or ("failure", status)."""
@@ -166,6 +166,9 @@ class KeyValueModel(SessionModel):
     def carry_out(self, body: Any) -> Answer:
         if body is None:
             return failure(INVALID)
+        if isinstance(body, ask.Lift):
+            self.revision = max(self.revision, body.revision)
+            return None
         items, revision = dict(self.items), self.revision
         answer, wrote = self._operation(body, revision + 1)
         if wrote:

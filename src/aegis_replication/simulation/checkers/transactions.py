@@ -30,7 +30,7 @@ from aegis_replication.wire import OUTDATED, REFUSED
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
-_Body: TypeAlias = ask.Command | Prepare | Commit | Settling | Split | Release | Outdated | None
+_Body: TypeAlias = ask.Command | ask.Lift | Prepare | Commit | Settling | Split | Release | Outdated | None
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 
@@ -112,6 +112,8 @@ class ShardModel(KeyValueModel):
                 return None
             case Split():
                 return not self.prepared and self._split(body)
+            case ask.Lift():
+                return super().carry_out(body)
             case Release():
                 return None
             case Outdated():

@@ -4,9 +4,10 @@ from typing import Any
 
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.engine.backups import Backups
+from aegis_replication.engine.commands import Commands
 from aegis_replication.engine.shards.backups import FrozenGroup
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
-from aegis_replication.offline import recovering, restoring
+from aegis_replication.offline import recovering, restoring, shard_states
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
@@ -35,6 +36,11 @@ def _only_first_round(begin_round: Any, group: FrozenGroup) -> None:
         begin_round(group)
 
 
+def _propose_before_lift(may_propose: Any, commands: Commands) -> bool:
+    raft = commands._raft
+    return raft.may_propose if raft.configuration.needs_lift else bool(may_propose(commands))
+
+
 OFFLINE = (
     Mutant(
         "survivors_tail_overwritten",
@@ -55,6 +61,22 @@ OFFLINE = (
         "old_members_restored",
         "a cluster that begins from a backup keeps the members of the one that the backup is from",
         (instead(restoring, "_first_meta", _with_old_members),),
+    ),
+    Mutant(
+        "revision_not_lifted",
+        "a restored or recovered group counts its versions on from the state that survived",
+        (instead(Configuration, "requiring_lift", lambda configuration: configuration),),
+    ),
+    Mutant(
+        "write_before_lift",
+        "the leader of a restored group proposes the commands of clients before the revision lift",
+        (around(Commands, "may_propose", _propose_before_lift),),
+    ),
+    Mutant(
+        "split_off_not_lifted",
+        "keys that were split off before a recovery become a shard without a revision lift",
+        (instead(shard_states, "_requiring_lift", lambda split_off: split_off),),
+        shards=3,
     ),
     Mutant(
         "expired_pause_overlooked",

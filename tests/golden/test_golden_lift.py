@@ -1,0 +1,34 @@
+"""The encodings of entry format 3 keep their meaning. lift-3.json holds them in hexadecimal; never change it."""
+
+import json
+from pathlib import Path
+
+from aegis_replication.consensus.configuration import Configuration, decode_configuration
+from aegis_replication.log import Kind, make_entry
+from aegis_replication.state_machine.catalog import shard_machine
+from aegis_replication.state_machine.commands import Get, encode_query
+
+GOLDEN = json.loads(Path(__file__).with_name("lift-3.json").read_text(encoding="utf-8"))
+
+
+def test_a_configuration_still_needs_its_lift():
+    configuration = decode_configuration(bytes.fromhex(GOLDEN["configuration"]))
+
+    assert configuration == Configuration(("n1",), format=3, needs_lift=True)
+
+
+def test_a_logged_lift_decides_the_next_version():
+    entry = make_entry(2, 1, 1, Kind.COMMANDS, bytes.fromhex(GOLDEN["lift and put"]), count=2, format=3)
+
+    assert shard_machine().apply(entry) == [None, 1_800_000_000_000_001]
+
+
+def test_split_off_keys_keep_what_their_shard_inherits():
+    parent, child = shard_machine(), shard_machine()
+
+    parent.restore(map(bytes.fromhex, GOLDEN["shard"]))
+    split_off = parent.inner.split_off
+    child.restore(split_off.first_snapshot())
+
+    assert (split_off.at, split_off.entry_format, split_off.needs_lift) == (b"m", 3, True)
+    assert child.query(encode_query(Get(b"z"))) == (b"right", 1_800_000_000_000_001)
