@@ -1,10 +1,11 @@
-"""How long do real processes hold out? Histories, kill loops and pause loops; and which faults were not among them.
+"""Soak test on real processes: histories, kill loops, pause loops and a steady overwrite load.
 
     make soak                     at most 60 minutes
     make soak SOAK_MINUTES=5      the same in short
     make soak SOAK_DOCS=1         writes the result into tests/last-runs.md
 
 Exit code 1 if any run was not linearizable, could not be decided, or did not become level again; its history is kept.
+The exit code is also 1 if disk use, memory or descriptors grow under the steady load (steady_load.py).
 """
 
 import argparse
@@ -21,7 +22,8 @@ from random import Random
 
 import msgspec
 
-from aegis_replication import __version__
+import steady_load
+from aegis_replication import AegisError, __version__
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.verify.plan import KINDS, Fault
 from aegis_replication.verify.run import ELECTION_TIMEOUT_MS, VerifyPlan, VerifyReport, verify
@@ -36,6 +38,7 @@ HISTORY_SHARE, KILL_SHARE, PAUSE_SHARE = 0.72, 0.15, 0.13  # of the time
 OVERHEAD_S = 7.0  # of a run: start, healing, judgement
 KILL_S, PAUSE_S = 3.0, 4.5  # one round of a loop
 ROUNDS_PER_RUN = 10
+STEADY_GIB = 3.0  # in a full hour
 
 # Which nodes and faults each history has, in turn.
 MIXES = (
@@ -108,6 +111,8 @@ class Soak:
         self.histories = Part("histories", min(HISTORIES, max(1, histories)))
         self.kills = Part("kill loops", min(KILLS, max(2, int((seconds * KILL_SHARE - OVERHEAD_S) / KILL_S))))
         self.pauses = Part("pause loops", min(PAUSES, max(2, int((seconds * PAUSE_SHARE - OVERHEAD_S) / PAUSE_S))))
+        self.steady_gib = max(steady_load.GIB_MIN, STEADY_GIB * minutes / 60.0)
+        self.steady: list[steady_load.Result] = []
         self.troubles: list[str] = []
         self.took_s = 0.0
         self.filesystem = ""
@@ -134,7 +139,16 @@ class Soak:
                 seed = random.randrange(1_000_000)
                 plan = VerifyPlan(faults=(kind,), seconds=1.0 + rounds * each_s, seed=seed)
                 self._run_one(part, plan, schedule, rounds=rounds)
+        self._run_steady_load()
         self.took_s = time.monotonic() - began
+
+    def _run_steady_load(self) -> None:
+        """Run the overwrite load, and add its failures to `troubles`."""
+        try:
+            self.steady = steady_load.run(self.steady_gib)
+        except (AegisError, TimeoutError) as error:
+            self.troubles.append(f"steady load: {error!r}")
+        self.troubles += [f"steady load: {failure}" for result in self.steady for failure in result.failures()]
 
     @staticmethod
     def _round(random: Random, kind: str, at_s: float) -> Fault:
@@ -191,6 +205,10 @@ def table(soak: Soak) -> Iterator[str]:
     yield "Faults: " + ", ".join(f"{kind} {struck[kind]}" for kind in KINDS) + "."
     yield f"Histories of {soak.history_seconds:.0f} s each, with 1, 3, 4 and 5 nodes in turn."
     yield ""
+    yield f"Steady load: {soak.steady_gib:.1f} GiB of overwrites of 5 MB of keys."
+    yield ""
+    yield from steady_load.table(soak.steady)
+    yield ""
     yield "| fault | where it is |"
     yield "| --- | --- |"
     for fault, where in ROWS:
@@ -214,7 +232,9 @@ def say(line: str) -> None:
 
 def main() -> int:
     """The command line."""
-    parser = argparse.ArgumentParser(description="Histories, kill loops and pause loops on real processes.")
+    parser = argparse.ArgumentParser(
+        description="Histories, kill and pause loops, and a steady load on real processes."
+    )
     parser.add_argument("--minutes", type=float, default=60.0, help="at most so long (60)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the first run; else a new one each time")
     parser.add_argument("--write-docs", action="store_true", help="write the result into tests/last-runs.md")
