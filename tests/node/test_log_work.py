@@ -83,6 +83,19 @@ async def test_what_was_written_during_a_flush_is_flushed_next_and_told_in_order
     assert flushed == [[first], [second, third]]
 
 
+async def test_maintenance_resumes_when_a_background_flush_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, steps = SlowDisk(monkeypatch), list[MemoryStorage]()
+    work = log_work([], [])
+    work.write([LogWrite(1, 1)])
+    await asyncio.sleep(0)
+    monkeypatch.setattr(MemoryStorage, "maintain", lambda storage: steps.append(storage))
+
+    disk.end_flush()
+    await asyncio.sleep(0)
+
+    assert len(steps) == 1
+
+
 async def test_a_flush_that_fails_is_told_once_and_as_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, flushed, failed = SlowDisk(monkeypatch), list[Any](), list[BaseException]()
     work = log_work(flushed, failed)

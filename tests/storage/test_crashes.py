@@ -361,11 +361,7 @@ def test_mutant_flushed_before_says_what_was_written(monkeypatch: pytest.MonkeyP
 
 
 def test_mutant_a_segment_goes_before_what_was_carried_is_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def free_oldest(self: Recycler, oldest: int) -> None:
-        self._wal.segments.free_segment(oldest)
-        self._wal.segment_ids.popleft()
-
-    monkeypatch.setattr(Recycler, "_free_oldest", free_oldest)
+    monkeypatch.setattr(Recycler, "_announce", lambda recycler, oldest: True)
 
     violations_of("freed too early")
 

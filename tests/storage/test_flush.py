@@ -334,6 +334,20 @@ async def test_a_flush_aside_makes_durable_what_was_written_before_it(disk: Slow
 
 
 @aside_only
+async def test_a_flush_of_more_files_than_a_request_holds_is_done_inline(
+    disk: SlowDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aegis_replication.storage.flush_helper.DESCRIPTORS_MAX", 1)
+    disk.stall()
+    disk.helped()
+    disk.storage.write([entry_write(index) for index in range(1, 61)], durable=False)
+    disk.written = 60
+
+    assert await disk.begin_flush() is None
+    assert disk.is_flushed
+
+
+@aside_only
 async def test_flushes_stay_inline_until_the_helper_has_answered(disk: SlowDisk) -> None:
     disk.stall()
 

@@ -112,6 +112,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_aside()
+        self._schedule_maintenance()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aegis_replication.engine.events import Persisted, RoomChanged
 from aegis_replication.log import LogWrite
+from aegis_replication.simulation.checkers.log_size import LogSizeChecker
 from aegis_replication.storage.backlog import Backlog
 
 _BLOCKED_MS_MAX: Final = 3000.0
@@ -29,6 +30,7 @@ class LogWork:
         "_host",
         "_is_marked",
         "_last_write_ms",
+        "_size_checker",
         "_unflushed",
         "_when_free",
     )
@@ -37,6 +39,7 @@ class LogWork:
         self._host = host
         self._block, self._when_free = block, when_free
         self._backlog = Backlog(host.storage, self._write_now)
+        self._size_checker = LogSizeChecker(host.storage, host.disk)
         self._last_write_ms = host.clock.now_ms
         self._is_marked = False  # whether the last record is a mark. A recovered log may end without one
         self._flushing: list[LogWrite] = []  # what is being flushed aside
@@ -127,6 +130,7 @@ class LogWork:
         """Take one step of the storage's maintenance, and write what waits for room on a full disk."""
         host = self._host
         host.storage.maintain()
+        self._size_checker.check()
         written = [writes for writes, _ in self._backlog.retry()]
         news = self._backlog.room_change()
         for writes in written:

@@ -271,7 +271,8 @@ class Storage(Protocol):
     def maintain(self) -> bool:
         """Do one short step of maintenance, and return whether there is more to do.
 
-        Maintenance prepares the next segment, carries needed records forward, and frees old segments.
+        Maintenance prepares the next segment, carries needed records forward, and frees old segments. Call it again
+        after each write and after `end_flush`.
         """
 
     def stats(self) -> StorageStats:

@@ -219,7 +219,8 @@ class Flusher:
         if not descriptors:  # a mark or maintenance has flushed everything meanwhile
             self._loop.call_soon(self._end, None)
             return
-        if self._helper is not None and self._helper.has_answered:
+        # With small segments, one batch can span more files than a request to the helper holds.
+        if self._helper is not None and self._helper.has_answered and len(descriptors) <= flush_helper.DESCRIPTORS_MAX:
             try:
                 self._helper.request(descriptors)
                 return
@@ -228,7 +229,7 @@ class Flusher:
         self._loop.call_soon(self._flush_here)
 
     def _flush_here(self) -> None:
-        """Do the flush under way inline, because there is no helper for it."""
+        """Do the flush under way inline, because no helper can do it."""
         if self._done is None:
             return
         try:

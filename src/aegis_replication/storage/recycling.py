@@ -1,11 +1,11 @@
-"""Using the log's segments again, so that it stays small and forgets nothing.
+"""Recycling of log segments, which bounds the size of the log.
 
-Before a segment is freed, each group's newest term and vote, the base of its log and its entries without a snapshot are
-written anew at the log's end if they stand in that segment, and that is flushed.
+Before a segment is freed, the records in it that are still needed are carried forward: written again at the end of the
+log. These are each group's newest term and vote, the base of its log, and the entries after that base.
 """
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from aegis_replication.errors import AegisError, CorruptRecord, DiskFull
 from aegis_replication.ids import GroupId, LogIndex
@@ -18,6 +18,7 @@ from aegis_replication.storage.records import (
     BaseBody,
     FirstBody,
     HardStateBody,
+    Position,
     RecordType,
     offset_of,
     segment_of,
@@ -29,6 +30,17 @@ _CARRY_STEP_BYTES: Final = 1024 * 1024
 # written next, the reserve and one that waits to be used again the log stays under twice the needed bytes plus four.
 _IDLE_SEGMENTS: Final = 1
 _FREE_KEPT: Final = 1
+_SPARE_SEGMENTS: Final = 4
+# While the log exceeds its bound, recycling handles this many bytes for each byte that the groups write.
+_CATCH_UP_FACTOR: Final = 8
+
+
+class _Announcement(NamedTuple):
+    """A FIRST record, which says that the segments below `first` are obsolete."""
+
+    first: int
+    end: Position  # of the record, or of its confirmation
+    is_confirmed: bool = False  # whether a later record shows that the FIRST record was flushed
 
 
 class _Carrying:
@@ -43,78 +55,145 @@ class _Carrying:
 class Recycler:
     """Maintains a log in small steps: a segment is ready before the writer needs it, and old segments are freed."""
 
-    __slots__ = ("_announced", "_carrying", "_files", "_wal")
+    __slots__ = ("_announced", "_carrying", "_files", "_last_end", "_wal")
 
     def __init__(self, files: Files, wal: Wal) -> None:
         self._files, self._wal = files, wal
         # None while nothing is carried forward.
         self._carrying: _Carrying | None = None
-        # The last segment of which a record says that it isn't needed any more; 0: none. It is freed after a flush.
-        self._announced = 0
+        self._announced = _Announcement(0, 0)
+        # The end of the log after the last step; 0 before the first step.
+        self._last_end: Position = 0
 
     def step(self) -> bool:
-        """Do one step, which writes at most 1 MiB, and return whether there is more to do.
+        """Do one step, and return whether another can follow at once. A write or a finished flush may bring more work.
 
-        On a full disk, what makes room comes first. If nothing does, the step checks whether somebody else made some.
+        A step writes about 1 MiB at most. If the log exceeds its bound, the step also does work in proportion to the
+        bytes written since the last step, so that no load can outrun recycling.
         """
         wal = self._wal
         wal.check_alive()
+        end = wal.end
         with wal.using_disk("prepare the log's next segment"):
             try:
-                if not wal.room.full and wal.room.prepare_ahead(wal.current.id, wal.used_bytes):
-                    return True
-                if self._shrink():
-                    return True
-                if not wal.room.full:
-                    return wal.segments.drop_free(_FREE_KEPT)
-                wal.regain_room()
-                return True
+                has_worked = self._do_next_job()
+                if has_worked and wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS):
+                    self._catch_up(self._last_end or end, end)
             except DiskFull:
-                return False
+                has_worked = False
+        self._last_end = wal.end
+        return has_worked
 
-    def _shrink(self) -> bool:
-        """Free the oldest segment, or carry forward some of what is needed in it. False if neither is due."""
-        wal = self._wal
-        oldest = wal.segment_ids[0]
-        if self._carrying is not None:
-            self._carry(self._carrying)
-        elif oldest == wal.current.id:
-            return False
-        elif wal.is_flushing_aside:
-            return False  # if that flush fails, only whoever asked for it is told, so a flush here would prove nothing
-        elif not wal.live.by_segment.get(oldest):
-            self._free_oldest(oldest)
-        elif segment_of(wal.written_to) == oldest:  # its last records wait for room on a full disk, and can't be read
-            return False
-        elif self._is_sparse() and not wal.live.has_damage_in(oldest):
-            handle = self._files.open(wal.segments.path_of(oldest), "read")
-            self._carrying = _Carrying(handle, oldest, deque(wal.live.needed_in(oldest)))
-        else:
-            return False
-        return True
+    def _do_next_job(self) -> bool:
+        """Do one step of the most urgent job, and return whether there was any. Raises DiskFull.
 
-    def _is_sparse(self) -> bool:
-        """Is so little of the log needed that carrying the oldest records forward pays?"""
-        wal = self._wal
-        size = wal.segments.segment_bytes
-        return len(wal.segment_ids) * size > 2 * wal.live.total_bytes + _IDLE_SEGMENTS * size
-
-    def _free_oldest(self, oldest: int) -> None:
-        """Write where the log begins from now on, flush that with everything carried forward, and free the segment.
-
-        The mark behind it shows a later start that this was flushed. Otherwise damage of a carried record could look
-        like an unfinished write until a group writes again.
+        On a full disk, freeing comes first. If nothing can be freed, the job is to check for free space.
         """
         wal = self._wal
-        if self._announced != oldest:  # otherwise the record is there, and waited for room on a full disk
-            wal.append_value(RecordType.FIRST, FirstBody(oldest + 1))
-            self._announced = oldest
-        wal.write_gathered(durable=True)
-        wal.mark()
+        has_prepared = not wal.room.full and wal.room.prepare_ahead(wal.current.id, wal.used_bytes)
+        # Under heavy load, filling the next segment is due at every step, and must not starve the other jobs.
+        if has_prepared and not wal.segments.filled_bytes:
+            return True
+        if self._free_oldest() or self._carry_forward():
+            return True
+        if not wal.room.full:
+            return wal.segments.drop_free(_FREE_KEPT) or has_prepared
+        wal.regain_room()
+        return True
+
+    def _catch_up(self, start: Position, end: Position) -> None:
+        """Carry forward, free and delete in proportion to the bytes that the groups wrote from `start` to `end`."""
+        wal = self._wal
+        size = wal.segments.segment_bytes
+        written = (segment_of(end) - segment_of(start)) * size + offset_of(end) - offset_of(start)
+        budget = _CATCH_UP_FACTOR * written
+        for _ in range(0, budget, min(size, _CARRY_STEP_BYTES)):
+            if self._carrying is None:
+                self._begin_carrying()
+            if self._carrying is None:
+                break
+            self._carry(self._carrying)
+        for _ in range(0, budget, size):
+            self._free_oldest()
+            if not wal.room.full:
+                wal.segments.drop_free(_FREE_KEPT)
+
+    def _permitted_segments(self, spare: int) -> int:
+        """Return how many segments fit into twice the needed bytes, plus `spare`."""
+        return 2 * self._wal.live.total_bytes // self._wal.segments.segment_bytes + spare
+
+    def _first_needed(self) -> int:
+        """Return the oldest segment that has needed records, or is being read or written."""
+        if self._carrying is not None:
+            return self._carrying.segment
+        wal = self._wal
+        return next(filter(wal.live.by_segment.get, wal.segment_ids), wal.current.id)
+
+    # --- freeing ---
+
+    def _free_oldest(self) -> bool:
+        """Free the oldest segment. Returns False if the segment is needed, or waits for a background flush."""
+        wal = self._wal
+        oldest = wal.segment_ids[0]
+        if oldest == self._first_needed() or not self._announce(oldest):
+            return False
         wal.segments.free_segment(oldest)
         wal.segment_ids.popleft()
+        return True
+
+    def _announce(self, oldest: int) -> bool:
+        """Log that segment `oldest` is obsolete, and return whether that is durable yet. A later call continues.
+
+        A FIRST record is flushed with everything carried forward. Then a second record is flushed, whose header
+        confirms the first flush. Without the confirmation, a damaged carried record could pass for an unfinished write.
+        """
+        wal = self._wal
+        if self._announced.first <= oldest:
+            first = self._first_needed()
+            wal.append_value(RecordType.FIRST, FirstBody(first))
+            self._announced = _Announcement(first, wal.end)
+        first, end, is_confirmed = self._announced
+        if not is_confirmed:
+            if not self._flush_to(end):
+                return False
+            if wal.flushed_to == wal.end:
+                wal.append_record(RecordType.MARK, b"", 0)
+            else:  # a mark would claim that the later writes are flushed, too
+                wal.append_value(RecordType.FIRST, FirstBody(first))
+            self._announced = _Announcement(first, wal.end, is_confirmed=True)
+        return self._flush_to(self._announced.end)
+
+    def _flush_to(self, end: Position) -> bool:
+        """Flush the log up to `end`, unless a background flush is running. Returns whether `end` is durable.
+
+        If a background flush fails, only the helper process may get the error, so a concurrent flush proves nothing.
+        The records are left to the next flush instead.
+        """
+        wal = self._wal
+        if wal.flushed_to < end:
+            wal.write_gathered(durable=not wal.is_flushing_aside)
+        return wal.flushed_to >= end
 
     # --- carrying forward ---
+
+    def _carry_forward(self) -> bool:
+        """Begin or continue to carry records forward. Returns False if neither is due."""
+        if self._carrying is None:
+            return self._begin_carrying()
+        self._carry(self._carrying)
+        return True
+
+    def _begin_carrying(self) -> bool:
+        """If most of the log is obsolete, open the oldest needed segment. Returns whether it was opened."""
+        wal = self._wal
+        oldest = self._first_needed()
+        is_sparse = wal.current.id - oldest + 1 > self._permitted_segments(_IDLE_SEGMENTS)
+        # On a full disk, the last records of a segment may not be written yet, and can't be read.
+        if not is_sparse or segment_of(wal.written_to) <= oldest or wal.live.has_damage_in(oldest):
+            return False
+        handle = self._files.open(wal.segments.path_of(oldest), "read")
+        self._carrying = _Carrying(handle, oldest, deque(wal.live.needed_in(oldest)))
+        return True
 
     def _carry(self, carrying: _Carrying) -> None:
         """Write some of the oldest segment's needed records anew at the log's end."""

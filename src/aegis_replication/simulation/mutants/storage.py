@@ -99,10 +99,13 @@ def _skip_carrying(
     return records.sizes[at]
 
 
-def _give_free_unflushed(recycler: Recycler, oldest: int) -> None:
-    wal = recycler._wal
-    wal.segments.free_segment(oldest)
-    wal.segment_ids.popleft()
+def _free_only_between_flushes(free_oldest: Any, recycler: Recycler) -> bool:
+    return not recycler._wal.is_flushing_aside and free_oldest(recycler)
+
+
+def _trust_running_flush(flush_to: Any, recycler: Recycler, end: Position) -> bool:
+    flush_to(recycler, end)
+    return True
 
 
 class _WithoutDirectorySync:
@@ -230,7 +233,22 @@ STORAGE = (
     Mutant(
         "freed_before_flush",
         "a segment is used again before what was carried out of it is flushed",
-        (instead(Recycler, "_free_oldest", _give_free_unflushed),),
+        (instead(Recycler, "_announce", lambda recycler, oldest: True),),
+    ),
+    Mutant(
+        "freed_during_flush",
+        "a segment is freed before the background flush of its carried records has ended",
+        (around(Recycler, "_flush_to", _trust_running_flush),),
+    ),
+    Mutant(
+        "recycling_starved",
+        "no segment is freed while background flushes follow each other without a pause",
+        (around(Recycler, "_free_oldest", _free_only_between_flushes),),
+    ),
+    Mutant(
+        "recycling_outrun",
+        "a step of recycling does the same work however much was written",
+        (instead(Recycler, "_catch_up", lambda recycler, start, end: None),),
     ),
     Mutant(
         "snapshot_not_flushed",

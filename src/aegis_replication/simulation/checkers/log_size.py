@@ -1,0 +1,50 @@
+"""Checks the bound on the size of a node's log that docs/data-files.md states under "Recycling"."""
+
+from collections import deque
+from typing import Final
+
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.files import Files
+
+_SPARE_SEGMENTS: Final = 4
+_LAG_FLUSHES: Final = 10
+
+
+class LogSizeChecker:
+    """Watches the log directory of one process, which must not grow beyond the bound and the permitted lag."""
+
+    __slots__ = ("_count", "_files", "_flushed_segments", "_flushed_to", "_needed_bytes", "_node", "_wal")
+
+    def __init__(self, storage: DirectoryStorage, files: Files) -> None:
+        self._node, self._wal, self._files = storage.identity.node, storage._wal, files
+        self._count = self._wal.segment_count
+        # The most that was needed since the log was last within the bound. A snapshot lowers the need at once.
+        self._needed_bytes = 0
+        # The segment that was being written at the end of each recent flush, and the position of the last flush.
+        self._flushed_segments = deque([self._wal.current.id], maxlen=_LAG_FLUSHES + 1)
+        self._flushed_to = self._wal.flushed_to
+
+    def check(self) -> None:
+        """Raise InvariantBroken if the log has grown too large. Call this after each step of maintenance."""
+        wal = self._wal
+        size, needed = wal.segments.segment_bytes, wal.live.total_bytes
+        if wal.flushed_to != self._flushed_to:
+            self._flushed_to = wal.flushed_to
+            self._flushed_segments.append(wal.current.id)
+        before, self._count = self._count, wal.segment_count
+        is_within = (self._count - _SPARE_SEGMENTS) * size <= 2 * needed
+        self._needed_bytes = needed if is_within else max(needed, self._needed_bytes)
+        if wal.room.full or (not is_within and any(records.damaged for records in wal.live.groups.values())):
+            self._needed_bytes = max(self._needed_bytes, wal.allocated_bytes // 2)  # nothing may be freed now
+        if self._count <= before:
+            return
+        recent = wal.current.id - self._flushed_segments[0] + 1
+        limit = 2 * self._needed_bytes + self._needed_bytes // 8 + (_SPARE_SEGMENTS + recent) * size
+        found = len(self._files.list(wal.segments.path)) * size
+        if found > limit:
+            raise InvariantBroken(
+                "the log stays within its bound",
+                f"the log of {self._node} has grown to {found:,} bytes; with {self._needed_bytes:,} needed bytes, "
+                f"the limit is {limit:,}",
+            )
