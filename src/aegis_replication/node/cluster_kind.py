@@ -14,7 +14,8 @@ from aegis_replication.transport.tls import Credentials
 
 log = logging.getLogger("aegis.node")
 
-_ATTEMPT_SECONDS: Final = 3.0
+_ATTEMPT_SECONDS: Final = 3.0  # in the first round; doubled in each later one, since the cluster may be distant
+_ATTEMPT_SECONDS_MAX: Final = 12.0
 _PAUSE_SECONDS: Final = 0.5
 
 
@@ -31,6 +32,7 @@ async def greet_cluster(
     """
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
     logged: list[str] = []
+    seconds = _ATTEMPT_SECONDS
     while True:
         errors = []
         for address in addresses:
@@ -38,7 +40,7 @@ async def greet_cluster(
                 connection = await connect_tcp(
                     address,
                     hello,
-                    timeout=_ATTEMPT_SECONDS,
+                    timeout=seconds,
                     on_replies=lambda _: None,
                     on_lost=lambda _: None,
                     credentials=credentials,
@@ -52,4 +54,5 @@ async def greet_cluster(
         if errors != logged:
             logged = errors
             log.warning("node=%s: not a member yet, waits for the cluster to answer: %s", node, "; ".join(errors))
+        seconds = min(2 * seconds, _ATTEMPT_SECONDS_MAX)
         await asyncio.sleep(_PAUSE_SECONDS)
