@@ -1,4 +1,4 @@
-"""Starts and stops of embedded nodes that are cancelled at each await, or that overlap."""
+"""Starts, stops and calls that are cancelled at each await, or that overlap."""
 
 import asyncio
 import itertools
@@ -88,3 +88,28 @@ async def test_a_cancelled_stop_wakes_those_who_wait_for_a_leader() -> None:
 
         with pytest.raises(aegis.Unavailable, match="isn't running"):
             await waiting
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_a_client_stays_usable_after_any_cancelled_call(shards: int | None, tmp_path: Path) -> None:
+    files = (tmp_path / f"{number}.backup" for number in itertools.count())
+    calls = [
+        lambda db: db.put("a", "1", consistency="all"),
+        lambda db: db.count(replica="any"),
+        lambda db: db.batch().delete_prefix("b").commit(),
+        lambda db: db.transact(lambda tx: tx.get_many([*"abcd"])),
+        lambda db: db.crdt("visits", "PNCounter").increment(),
+        lambda db: db.status(),
+        lambda db: db.backup(next(files)),
+    ]
+
+    async with nothing_left(), aegis.open(listen="127.0.0.1:0", shards=shards) as node:
+        await node.count(timeout=60)
+        for call in calls:
+            for position in itertools.count():
+                async with aegis.connect(node.node.client_ports[1].address, timeout=60) as db:
+                    task = await cancel_at(position, call(db))
+                    await call(db)
+                if not task.cancelled():
+                    task.result()
+                    break

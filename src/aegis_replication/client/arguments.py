@@ -81,14 +81,14 @@ class Attempt(Protocol):
 
 async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt) -> Result:
     """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
-    result = work(tx)
+    result: object = work(tx)
     if not isawaitable(result):
         _refuse_lazy(work, result, tx)
         raise InvalidArgument(
             f"transact: {_name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
             "write the function with async def, and await each call of the transaction"
         )
-    value = await result
+    value: Result = await result
     _refuse_lazy(work, value, tx)
     return value
 
