@@ -1,4 +1,4 @@
-"""What came before what? Logical clocks of all families, useful alone. The public list."""
+"""Logical clocks and version vectors for tracking causality. They need no cluster. See docs/vector_clock.md."""
 
 from aegis_replication.vector_clock.clock import Ordering, VectorClock
 from aegis_replication.vector_clock.dotted import DottedVersionVectorSet
@@ -8,7 +8,7 @@ from aegis_replication.vector_clock.lamport import LamportClock, LamportTimestam
 from aegis_replication.vector_clock.version_vector import Dot, VersionVector
 from aegis_replication.vector_clock.versioned import VersionedValue
 
-# The original's names.
+# Aliases.
 HybridClock = HybridLogicalClock
 DottedVersionVector = DottedVersionVectorSet
 VectorClockOrdering = Ordering

@@ -1,4 +1,4 @@
-"""Which of two events came first, or did neither know the other? Vector clocks (Fidge 1988, Mattern 1989)."""
+"""Vector clocks (Fidge 1988, Mattern 1989), which tell causally ordered events from concurrent ones."""
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,7 +10,7 @@ from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count, fro
 
 
 class Ordering(enum.Enum):
-    """How one clock stands to another."""
+    """The causal relation of one clock to another."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -19,7 +19,7 @@ class Ordering(enum.Enum):
 
 
 def counts_of(counts: Mapping[str, int] | Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Counts by name, out of a mapping or pairs. InvalidArgument: these are neither."""
+    """Convert a mapping or an iterable of pairs to a dict. Raises InvalidArgument for anything else."""
     try:
         return dict(counts if isinstance(counts, Mapping) else several("counts", counts))
     except (TypeError, ValueError):
@@ -27,10 +27,10 @@ def counts_of(counts: Mapping[str, int] | Iterable[tuple[str, int]]) -> dict[str
 
 
 class VectorClock:
-    """Events counted per node. A node that is not named has count 0, and a count of 0 is not kept.
+    """A count of events per node. An absent node has count 0, and zero counts are not stored.
 
-    Comparison is the partial order of happened-before: `a < b` says that all of `a` is known to `b`, and of two
-    concurrent clocks neither `<=` holds. A clock that was used as a key (hashed) can't be changed any more: copy it.
+    Comparison operators implement the happened-before partial order, so `<`, `<=`, `>` and `>=` are all false for
+    concurrent clocks. Hashing a clock makes it immutable; its copies are mutable.
     """
 
     __slots__ = ("_counts", "_is_key")
@@ -38,74 +38,78 @@ class VectorClock:
     def __init__(self, counts: Mapping[str, int] | Iterable[tuple[str, int]] = ()) -> None:
         # Invariant: no count is 0, so that equal clocks are equal dicts.
         self._counts: dict[str, int] = {}
-        # Whether __hash__ was asked; only rises.
+        # Set by __hash__ and never cleared.
         self._is_key = False
         for node, events in counts_of(counts).items():
             self.set(node, events)
 
     def increment(self, node: str | int, by: int = 1) -> Self:
-        """Counts an event (or `by` of them) at `node`; gives back this clock."""
-        self._changing()
+        """Add `by` to the node's count and return this clock."""
+        self._require_mutable()
         node = actor_id(node)
         events = self._counts.get(node, 0) + count(by, "increment", least=1)
         if events > COUNT_MAX:
-            raise InvalidArgument(f"node {node!r} would have counted {events} events: the limit is 2**63 - 1")
+            raise InvalidArgument(f"the count of node {node!r} would be {events}: the limit is 2**63 - 1")
         self._counts[node] = events
         return self
 
     def merge(self, other: "VectorClock") -> Self:
-        """Learns all that `other` knows; gives back this clock."""
-        self._changing()
+        """Update this clock to the pointwise maximum of both, and return it."""
+        self._require_mutable()
         for node, events in other._counts.items():
             if events > self._counts.get(node, 0):
                 self._counts[node] = events
         return self
 
     def merged(self, other: "VectorClock") -> "VectorClock":
-        """A new clock that knows what both know."""
+        """Return the pointwise maximum of both clocks as a new clock."""
         return self.copy().merge(other)
 
     def compare(self, other: "VectorClock") -> Ordering:
+        """Return the causal relation of this clock to `other`."""
         before, after = self.descends_from(other), other.descends_from(self)
         if before and after:
             return Ordering.EQUAL
         return Ordering.AFTER if before else Ordering.BEFORE if after else Ordering.CONCURRENT
 
     def descends_from(self, other: "VectorClock") -> bool:
-        """Does this clock know all that `other` knows? True for equal clocks."""
+        """Return whether this clock includes all events of `other`. True for equal clocks."""
         counts = self._counts
         return all(counts.get(node, 0) >= events for node, events in other._counts.items())
 
     def dominates(self, other: "VectorClock") -> bool:
-        """Does this clock know all that `other` knows, and more?"""
+        """Return whether this clock includes all events of `other` and at least one more."""
         return self.compare(other) is Ordering.AFTER
 
     def happened_before(self, other: "VectorClock") -> bool:
+        """Return whether this clock strictly precedes `other`."""
         return self.compare(other) is Ordering.BEFORE
 
     def happened_after(self, other: "VectorClock") -> bool:
+        """Return whether this clock strictly follows `other`."""
         return self.compare(other) is Ordering.AFTER
 
     def is_concurrent_with(self, other: "VectorClock") -> bool:
-        """Does each know something that the other doesn't? Equal clocks are not concurrent."""
+        """Return whether each clock has an event that the other lacks. Equal clocks are not concurrent."""
         return self.compare(other) is Ordering.CONCURRENT
 
     def meet(self, other: "VectorClock") -> "VectorClock":
-        """A new clock of what both know: the greatest lower bound."""
+        """Return the pointwise minimum (greatest lower bound) as a new clock."""
         return VectorClock({node: min(events, other.get(node)) for node, events in self._counts.items()})
 
     def difference(self, other: "VectorClock") -> dict[str, tuple[int, int]]:
-        """Per node, the events that this clock knows and `other` doesn't: (first, last), both counted in."""
+        """Return, per node, the inclusive range (first, last) of events that this clock has and `other` lacks."""
         return {
             node: (other.get(node) + 1, events) for node, events in self._counts.items() if events > other.get(node)
         }
 
     def get(self, node: str | int) -> int:
+        """Return the node's count, or 0 if it is absent."""
         return self._counts.get(actor_id(node), 0)
 
     def set(self, node: str | int, events: int) -> None:
-        """Sets one count; 0 takes the node out."""
-        self._changing()
+        """Set the node's count. A count of 0 removes the node."""
+        self._require_mutable()
         node = actor_id(node)
         if events := count(events):
             self._counts[node] = events
@@ -113,15 +117,15 @@ class VectorClock:
             self._counts.pop(node, None)
 
     def remove(self, node: str | int) -> int:
-        """Forgets a node; what it had counted. Only safe for a node that will never be met again."""
-        self._changing()
+        """Remove a node and return its count. This is only safe if the node will never appear again."""
+        self._require_mutable()
         return self._counts.pop(actor_id(node), 0)
 
     def prune(self, retired: Iterable[str], stable: "VectorClock") -> list[str]:
-        """Forgets those `retired` nodes whose every event is in `stable`, which all replicas know; their names.
+        """Remove and return the `retired` nodes whose events are all in `stable`, which all replicas have seen.
 
-        Forgetting by age, as some stores do, turns ordered clocks into concurrent ones; this does not, as long as
-        all replicas prune the same nodes.
+        Unlike pruning by age, this doesn't make ordered clocks concurrent, provided that all replicas prune the same
+        nodes.
         """
         gone = [node for node in several("retired", retired) if 0 < self.get(node) <= stable.get(node)]
         for node in gone:
@@ -129,30 +133,35 @@ class VectorClock:
         return gone
 
     def reset(self) -> None:
-        """Back to the clock that knows nothing."""
-        self._changing()
+        """Remove all counts."""
+        self._require_mutable()
         self._counts.clear()
 
     @property
     def nodes(self) -> list[str]:
+        """The sorted ids of the nodes with a nonzero count."""
         return sorted(self._counts)
 
     @property
     def max_value(self) -> int:
+        """The highest count, or 0 if the clock is empty."""
         return max(self._counts.values(), default=0)
 
     @property
     def sum(self) -> int:
+        """The total number of events."""
         return sum(self._counts.values())
 
     @property
     def is_empty(self) -> bool:
+        """Whether the clock has no events."""
         return not self._counts
 
     def copy(self) -> "VectorClock":
-        twin = VectorClock()
-        twin._counts.update(self._counts)
-        return twin
+        """Return an independent, mutable copy."""
+        clone = VectorClock()
+        clone._counts.update(self._counts)
+        return clone
 
     __copy__ = copy
 
@@ -160,21 +169,25 @@ class VectorClock:
         return self.copy()
 
     def to_dict(self) -> dict[str, int]:
+        """Return the counts as a new dict, sorted by node."""
         return dict(sorted(self._counts.items()))
 
     def to_bytes(self) -> bytes:
-        """The same for equal clocks, on every host."""
+        """Return the canonical, platform-independent encoding."""
         return pack("VectorClock", sorted(self._counts.items()))
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("VectorClock", encoded, cls)
 
     def to_json(self) -> str:
+        """Return a JSON object that maps nodes to counts."""
         return to_json(self.to_dict())
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("VectorClock", text, lambda body: cls(dict(body.items())))
 
     def __len__(self) -> int:
@@ -203,12 +216,14 @@ class VectorClock:
         return self != other and self.descends_from(other)
 
     def __hash__(self) -> int:
-        self._is_key = True  # a key that changes is never found again
+        self._is_key = True  # freeze, because the hash of a key must not change
         return hash(frozenset(self._counts.items()))
 
     def __repr__(self) -> str:
         return f"VectorClock({self.to_dict()!r})"
 
-    def _changing(self) -> None:
+    def _require_mutable(self) -> None:
         if self._is_key:
-            raise InvalidArgument(f"{self!r} is a key of a set or dict and can't change: change a copy()")
+            raise InvalidArgument(
+                f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
+            )

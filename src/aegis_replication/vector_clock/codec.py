@@ -1,4 +1,4 @@
-"""How do clocks and replicated data types look as bytes and as JSON? One versioned envelope, equal on every host."""
+"""The versioned, platform-independent envelope of clocks and CRDTs, with JSON and validation helpers."""
 
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -18,12 +18,12 @@ T = TypeVar("T")
 
 
 def pack(kind: str, body: Any) -> bytes:
-    """`body` in the envelope [version, kind, body]. The caller sorts what has no order, so equals give equal bytes."""
+    """Encode [version, kind, body]. To keep the encoding canonical, the caller must sort unordered collections."""
     return msgspec.msgpack.encode([FORMAT_VERSION, kind, body])
 
 
 def unpack(kind: str, encoded: bytes, read: Callable[[Any], T]) -> T:
-    """What `read` makes of the body. IncompatibleVersion: a newer program wrote it. UndecodableBytes: anything else."""
+    """Return `read(body)` for an envelope. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
     found, body = open_envelope(encoded)
     if found != kind:
         raise UndecodableBytes(f"these bytes are a {found}, not a {kind}: decode them with {found}.from_bytes")
@@ -31,11 +31,13 @@ def unpack(kind: str, encoded: bytes, read: Callable[[Any], T]) -> T:
 
 
 def open_envelope(encoded: bytes) -> tuple[str, Any]:
-    """Kind and body."""
+    """Decode an envelope and return its kind and body."""
     try:
         envelope = msgspec.msgpack.decode(encoded)
     except (msgspec.DecodeError, TypeError, UnicodeDecodeError, RecursionError) as error:
-        raise UndecodableBytes(f"not the bytes of a clock or a replicated type ({error}): cut off or damaged") from None
+        raise UndecodableBytes(
+            f"not the bytes of a clock or a replicated type ({error}): truncated or damaged"
+        ) from None
     return _opened(envelope)
 
 
@@ -52,7 +54,7 @@ def _opened(envelope: Any) -> tuple[str, Any]:
 
 
 def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
-    """`read(body)`, whose every stumble over the shape of the input is one UndecodableBytes."""
+    """Return `read(body)`, converting any error caused by malformed input to UndecodableBytes."""
     try:
         return read(body)
     except UndecodableBytes:
@@ -62,10 +64,12 @@ def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
 
 
 def to_json(body: Any) -> str:
+    """Return `body` as JSON text."""
     return msgspec.json.encode(body).decode()
 
 
 def from_json(kind: str, text: str, read: Callable[[Any], T]) -> T:
+    """Parse JSON text and return `read(body)`. Raises UndecodableBytes."""
     try:
         body = msgspec.json.decode(text)
     except (msgspec.DecodeError, TypeError, RecursionError) as error:
@@ -74,7 +78,7 @@ def from_json(kind: str, text: str, read: Callable[[Any], T]) -> T:
 
 
 def actor_id(value: object) -> str:
-    """`value` as the name of an actor or a node: any text of 1 to 200 characters."""
+    """Return a validated actor or node id: 1 to 200 characters, or a non-negative integer converted to str."""
     text = plain_value(value)
     if type(text) is str and 0 < len(text) <= 200 and (text.isascii() or is_unicode(text)):
         return text
@@ -85,7 +89,7 @@ def actor_id(value: object) -> str:
 
 
 def count(value: object, what: str = "count", least: int = 0) -> int:
-    """`value` as a whole number from `least` to COUNT_MAX."""
+    """Return `value` as an integer from `least` to COUNT_MAX, or raise InvalidArgument."""
     number = value if type(value) is int else whole_number(value)
     if number is not None and least <= number <= COUNT_MAX:
         return number
@@ -93,6 +97,7 @@ def count(value: object, what: str = "count", least: int = 0) -> int:
 
 
 def is_unicode(text: str) -> bool:
+    """Return whether the text can be encoded as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""Which writes of a key are siblings, exactly? Dotted version vector sets (Almeida et al. 2014)."""
+"""Dotted version vector sets (Almeida et al. 2014), which track the concurrent values (siblings) of a key."""
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
@@ -12,11 +12,11 @@ from aegis_replication.vector_clock.values import BYTES, JSON, Carrier, carried
 
 
 class DottedVersionVectorSet:
-    """An immutable set of sibling values, kept by servers, with all that was ever written before or beside them.
+    """An immutable set of sibling values and their causal history, stored by servers.
 
-    A read hands out `values()` and `join()`; a write brings that context back, replaces what the context covers and
-    stands beside the rest. Two clients of one server are never taken for one (no false order), and what was not seen
-    is never dropped.
+    A read returns `values()` and the causal context `join()`. A write passes that context back, replaces the values
+    that it covers and becomes a sibling of the rest. Concurrent writes through one server are never falsely ordered,
+    and unobserved values are never dropped.
     """
 
     __slots__ = ("_entries",)
@@ -32,22 +32,22 @@ class DottedVersionVectorSet:
 
     @classmethod
     def new(cls, value: Any, server: str) -> Self:
-        """The first write of a key, by `server`."""
+        """Create a set that holds the first write of a key, made at `server`."""
         return cls({server: (1, (value,))})
 
     def update(self, value: Any, *, context: VectorClock, server: str) -> "DottedVersionVectorSet":
-        """After a write at `server` by a client that had read `context`."""
+        """Return the set after a write at `server` by a client that had read `context`."""
         entries, server = self._discarding(context), actor_id(server)
         highest, values = entries.get(server, (0, ()))
         entries[server] = (highest + 1, (value, *values))
         return DottedVersionVectorSet(entries)
 
     def discard(self, context: VectorClock) -> "DottedVersionVectorSet":
-        """After a delete by a client that had read `context`: the covered values go, siblings stay."""
+        """Return the set without the values that `context` covers. Concurrent values remain."""
         return DottedVersionVectorSet(self._discarding(context))
 
     def sync(self, *others: "DottedVersionVectorSet") -> "DottedVersionVectorSet":
-        """What all of them know together: the merge, in any order."""
+        """Return the merge of this set and `others`. Merging is commutative, associative and idempotent."""
         entries = dict(self._entries)
         for other in others:
             for server, theirs in other._entries.items():
@@ -57,51 +57,58 @@ class DottedVersionVectorSet:
     merge = sync
 
     def join(self) -> VectorClock:
-        """The context of a read: all events that are known, dropped ones included."""
+        """Return the causal context for a read: all known events, including those of superseded values."""
         return VectorClock({server: highest for server, (highest, _) in self._entries.items()})
 
     def values(self) -> list[Any]:
-        """The siblings, by server and newest first."""
+        """Return the siblings, sorted by server and then newest first."""
         return [value for server in sorted(self._entries) for value in self._entries[server][1]]
 
     def less(self, other: "DottedVersionVectorSet") -> bool:
-        """Does `other` know all that this one knows, and more?"""
+        """Return whether `other` strictly supersedes this set."""
         return self != other and self.sync(other) == other
 
     def dominates(self, other: "DottedVersionVectorSet") -> bool:
+        """Return whether this set strictly supersedes `other`."""
         return other.less(self)
 
     def reconcile(self, winner: Callable[[list[Any]], Any], *, server: str) -> "DottedVersionVectorSet":
-        """One value made of all siblings, as a new write at `server` that has read them."""
+        """Return a set in which a new write of `winner(values())` at `server` replaces all siblings."""
         return self.update(winner(self.values()), context=self.join(), server=server)
 
     def last_write(self, key: Callable[[Any], Any], *, server: str) -> "DottedVersionVectorSet":
-        """The sibling with the highest `key`, as a new write at `server` that has read them all."""
+        """Return a set in which a new write at `server` replaces all siblings with the one of the highest `key`."""
         return self.reconcile(lambda values: max(values, key=key), server=server)
 
     @property
     def ids(self) -> list[str]:
+        """The sorted ids of the servers in the causal history."""
         return sorted(self._entries)
 
     @property
     def size(self) -> int:
-        """How many siblings."""
+        """The number of siblings."""
         return sum(len(values) for _, values in self._entries.values())
 
     def to_bytes(self) -> bytes:
-        """The same for equal sets of equal types. UnencodableValue: a value that can't come back as it is."""
+        """Return the canonical encoding, identical for equal values of equal types.
+
+        Raises UnencodableValue if a value would not round-trip.
+        """
         return pack("DottedVersionVectorSet", self._body(BYTES))
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("DottedVersionVectorSet", encoded, lambda body: cls._from_body(body, BYTES))
 
     def to_json(self) -> str:
-        """UnencodableValue: JSON has no word for (part of) a value."""
+        """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
         return to_json(self._body(JSON))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("DottedVersionVectorSet", text, lambda body: cls._from_body(body, JSON))
 
     def __eq__(self, other: object) -> bool:
@@ -125,12 +132,14 @@ class DottedVersionVectorSet:
         entries = {}
         for server, highest, values in body:
             if type(values) is not list or server in entries:
-                raise InvalidArgument(f"server {server!r}: its highest count and a list of values expected, once")
+                raise InvalidArgument(
+                    f"server {server!r} must appear once, with its highest count and a list of values"
+                )
             entries[server] = highest, [carried(value, carrier, f"a value of {server!r}") for value in values]
         return cls(entries)
 
     def _discarding(self, context: VectorClock) -> dict[str, tuple[int, tuple[Any, ...]]]:
-        """The entries after all that `context` covers is gone; what it knows beyond is known from now on."""
+        """Return the entries without the values that `context` covers, and with its events added to the history."""
         entries = dict(self._entries)
         for server in context:
             entries[server] = _merged(entries.get(server, (0, ())), (context.get(server), ()))
@@ -138,7 +147,7 @@ class DottedVersionVectorSet:
 
 
 def _merged(one: tuple[int, tuple[Any, ...]], other: tuple[int, tuple[Any, ...]]) -> tuple[int, tuple[Any, ...]]:
-    """Keeps a value that both have, or that one has and the other never knew: each is one stretch of counts."""
+    """Merge one server's entries, each a contiguous range of counts. Keep the values that neither has superseded."""
     (highest, values), (lower, lower_values) = (one, other) if one[0] >= other[0] else (other, one)
     # The lower side has dropped everything up to here, so of the higher side's values only those above survive.
     dropped = lower - len(lower_values)

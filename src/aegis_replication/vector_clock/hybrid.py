@@ -1,4 +1,4 @@
-"""How does one stamp follow cause and effect and still read as a time? Hybrid logical clocks (Kulkarni et al. 2014)."""
+"""Hybrid logical clocks (Kulkarni et al. 2014), whose timestamps respect causality and stay close to physical time."""
 
 from collections.abc import Callable
 from typing import Any, Final, Self
@@ -10,11 +10,11 @@ from aegis_replication.vector_clock.codec import actor_id, count, from_json, pac
 
 LOGICAL_MAX: Final = 2**16 - 1
 PHYSICAL_MAX: Final = 2**48 - 1
-"""In milliseconds since 1970: the year 10889."""
+"""The highest physical time, in milliseconds since 1970 (the year 10889)."""
 
 
 class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
-    """Milliseconds, a counter within the millisecond, and the node, in this order: a total order."""
+    """A timestamp that is totally ordered by physical milliseconds, then logical counter, then node."""
 
     physical_ms: int
     logical: int = 0
@@ -31,33 +31,40 @@ class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
             msgspec.structs.force_setattr(self, "logical", logical)
 
     def pack(self) -> int:
-        """48 bits of milliseconds and 16 of counter: one number that sorts as the timestamp, without the node."""
+        """Return an order-preserving integer of 48 physical and 16 logical bits. The node is omitted."""
         return self.physical_ms << 16 | self.logical
 
     @classmethod
     def unpack(cls, packed: int, node: str = "") -> Self:
+        """Create a timestamp from the result of `pack` and a node."""
         packed = count(packed, "packed")
         return cls(packed >> 16, packed & LOGICAL_MAX, node)
 
     def to_bytes(self) -> bytes:
+        """Return the canonical, platform-independent encoding."""
         return pack("HybridTimestamp", self.body())
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("HybridTimestamp", encoded, cls.from_body)
 
     def to_json(self) -> str:
+        """Return `body()` as JSON text."""
         return to_json(self.body())
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("HybridTimestamp", text, cls.from_body)
 
     def body(self) -> list[Any]:
+        """Return the serializable list [physical_ms, logical, node]."""
         return [self.physical_ms, self.logical, self.node]
 
     @classmethod
     def from_body(cls, body: Any) -> Self:
+        """Create a timestamp from the result of `body`."""
         physical_ms, logical, node = body
         if type(node) is not str:
             raise InvalidArgument(f"node {node!r}: text expected")
@@ -65,15 +72,16 @@ class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
 
 
 class HybridLogicalClock:
-    """Stamps that never go back, not at a restart either, and never run away from the wall clock.
+    """A source of monotonic timestamps with a bounded offset from the wall clock.
 
-    `now_ms` is the wall clock of the caller, in milliseconds since 1970. The clock never stands more than
-    `max_offset_ms` ahead of it: a remote stamp that would push it further is refused, and so is a stamp of its own
-    after the wall clock was set back that far.
+    The caller passes its wall clock as `now_ms`, in milliseconds since 1970. If a timestamp would be more than
+    `max_offset_ms` ahead of it, because of a remote timestamp or a wall clock that was set back, the call raises
+    ClockSkewError.
 
-    `persist` is called with an upper bound in milliseconds before any stamp above the previous bound is given out; it
-    returns when the bound is durable. After a restart, give that bound as `resume_after_ms`. It is called once per
-    `persist_step_ms` at most while the wall clock runs normally.
+    To stay monotonic across restarts, pass `persist`. It is called with a new upper bound in milliseconds before any
+    timestamp above the previous bound is issued, and must not return until the bound is durable. While the wall clock
+    runs normally, that happens at most once per `persist_step_ms`. After a restart, pass the bound as
+    `resume_after_ms`.
     """
 
     __slots__ = ("node", "max_offset_ms", "_physical_ms", "_logical", "_bound_ms", "_persist", "_persist_step_ms")
@@ -93,23 +101,26 @@ class HybridLogicalClock:
         if self._persist_step_ms > self.max_offset_ms:
             raise InvalidArgument(
                 f"persist_step_ms = {persist_step_ms}: must not exceed max_offset_ms ({max_offset_ms} ms), or a "
-                "restart would stand out of bound; try 100"
+                "restarted clock could be too far ahead; try 100"
             )
-        # The latest stamp; together they only rise. At start the whole millisecond of the old bound counts as used.
+        # The latest timestamp, which only increases. Initially the whole millisecond of the old bound counts as used.
         self._physical_ms = count(resume_after_ms, "resume_after_ms")
         self._logical = LOGICAL_MAX if self._physical_ms else 0
-        # Invariant: no stamp that was given out is above it, and `persist` has returned for it.
+        # Invariant: no issued timestamp exceeds this bound, and `persist` has returned for it.
         self._bound_ms = self._physical_ms
         self._persist = persist
 
     def now(self, now_ms: int) -> HybridTimestamp:
-        """A stamp above all before it. ClockSkewError: `now_ms` fell back by more than the bound."""
+        """Return a timestamp above all earlier ones. Raises ClockSkewError if `now_ms` has moved back too far."""
         return self._advance(now_ms, 0, -1, "its own past")
 
     tick = now
 
     def update(self, remote: HybridTimestamp, now_ms: int) -> HybridTimestamp:
-        """A stamp above `remote` and all before it. ClockSkewError: `remote` is out of bound, nothing is absorbed."""
+        """Return a timestamp above `remote` and all earlier ones.
+
+        If it would be more than `max_offset_ms` ahead, raises ClockSkewError and leaves the clock unchanged.
+        """
         ahead_ms = remote.physical_ms - count(now_ms, "now_ms")
         if ahead_ms > self.max_offset_ms:
             raise ClockSkewError(f"node {remote.node!r}", ahead_ms, self.max_offset_ms)
@@ -118,16 +129,16 @@ class HybridLogicalClock:
     receive = update
 
     def read(self) -> HybridTimestamp:
-        """The latest stamp, without an event."""
+        """Return the latest timestamp without advancing the clock."""
         return HybridTimestamp(self._physical_ms, self._logical, self.node)
 
     def offset_ms(self, now_ms: int) -> int:
-        """How far the clock stands ahead of the wall clock, or 0. Worth a warning from 80 % of the bound."""
+        """Return how far the clock is ahead of `now_ms`, or 0. Consider warning at 80% of `max_offset_ms`."""
         return max(0, self._physical_ms - now_ms)
 
     @property
     def upper_bound_ms(self) -> int:
-        """What `persist` was last called with."""
+        """The bound last passed to `persist`; initially `resume_after_ms`."""
         return self._bound_ms
 
     def _advance(self, now_ms: int, remote_ms: int, remote_logical: int, source: str) -> HybridTimestamp:
@@ -146,7 +157,7 @@ class HybridLogicalClock:
         if physical_ms > self._bound_ms:
             bound_ms = physical_ms + self._persist_step_ms - 1
             if self._persist is not None:
-                self._persist(bound_ms)  # raises: no stamp, no change
+                self._persist(bound_ms)  # if this raises, the clock is unchanged
             self._bound_ms = bound_ms
         stamp = HybridTimestamp(physical_ms, logical, self.node)
         self._physical_ms, self._logical = physical_ms, logical

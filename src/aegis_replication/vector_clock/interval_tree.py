@@ -1,4 +1,4 @@
-"""How do replicas that come and go without names keep track of causes? Interval tree clocks (Almeida et al. 2008)."""
+"""Interval tree clocks (Almeida et al. 2008), which track causality among a changing set of replicas without ids."""
 
 from typing import Any, Self, TypeAlias
 
@@ -8,13 +8,13 @@ from aegis_replication.vector_clock.clock import Ordering
 from aegis_replication.vector_clock.codec import COUNT_MAX, from_json, pack, to_json, unpack
 
 Identity: TypeAlias = Any
-"""Which part of [0, 1) a stamp owns: 0, 1, or a pair of halves."""
+"""The part of [0, 1) that a stamp owns: 0, 1, or a pair of halves."""
 
 Events: TypeAlias = Any
-"""How often each part of [0, 1) was counted: n, or (n, left half, right half)."""
+"""The event counts over [0, 1): n, or (n, left half, right half)."""
 
 DEPTH_MAX = 200
-"""How deep a tree may be when it is read from bytes."""
+"""The maximum depth of an identity or event tree."""
 
 
 class IntervalTreeClock:
@@ -28,68 +28,73 @@ class IntervalTreeClock:
 
     @classmethod
     def seed(cls) -> Self:
-        """The first stamp, which owns everything."""
+        """Return the initial stamp, which owns the whole interval."""
         return cls(1, 0)
 
     def fork(self) -> tuple["IntervalTreeClock", "IntervalTreeClock"]:
-        """Two stamps that know the same and share what this one owned. This one must not be used any more.
+        """Return two stamps with this history and disjoint parts of this identity. Don't use this stamp afterwards.
 
-        InvalidArgument: it is what 200 forks in a row have left, none of them joined.
+        Raises InvalidArgument after 200 successive forks without a join.
         """
         left, right = _split(self.identity)
         if _depth(left) > DEPTH_MAX:
             raise InvalidArgument(
-                f"this stamp was forked {DEPTH_MAX} times in a row: join stamps that are done with, or fork another "
-                "one, so that the parts stay large"
+                f"this stamp was forked {DEPTH_MAX} times in a row: join stamps that are no longer needed, or fork "
+                "another stamp"
             )
         return IntervalTreeClock(left, self.events), IntervalTreeClock(right, self.events)
 
     def peek(self) -> "IntervalTreeClock":
-        """The same knowledge without ownership: to send along with a message."""
+        """Return an anonymous stamp with the same history, to attach to a message."""
         return IntervalTreeClock(0, self.events)
 
     def event(self) -> "IntervalTreeClock":
-        """This stamp after one more event. InvalidArgument: it owns nothing (a peeked one)."""
+        """Return the stamp after one more event. Raises InvalidArgument for an anonymous stamp from `peek`."""
         if self.identity == 0:
-            raise InvalidArgument("this stamp owns no part of [0, 1), so it can't count: fork one that does")
+            raise InvalidArgument("this stamp owns no part of [0, 1), so it can't record events: fork one that does")
         filled = _fill(self.identity, self.events)
         if filled != self.events:
             return IntervalTreeClock(self.identity, filled)
         return IntervalTreeClock(self.identity, _grow(self.identity, self.events)[0])
 
     def join(self, other: "IntervalTreeClock") -> "IntervalTreeClock":
-        """What both know, and what both own. InvalidArgument: they own the same part, so one of them is a copy."""
+        """Return the union of both histories and identities. Raises InvalidArgument if the identities overlap."""
         return IntervalTreeClock(_sum(self.identity, other.identity), _joined(self.events, other.events))
 
     def leq(self, other: "IntervalTreeClock") -> bool:
-        """Is all that this stamp knows known to `other`?"""
+        """Return whether `other` includes all events of this stamp."""
         return _leq(self.events, 0, other.events, 0)
 
     def compare(self, other: "IntervalTreeClock") -> Ordering:
+        """Return the causal relation of this clock to `other`."""
         before, after = self.leq(other), other.leq(self)
         if before and after:
             return Ordering.EQUAL
         return Ordering.BEFORE if before else Ordering.AFTER if after else Ordering.CONCURRENT
 
     def to_bytes(self) -> bytes:
+        """Return the canonical, platform-independent encoding."""
         return pack("IntervalTreeClock", [self.identity, self.events])
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("IntervalTreeClock", encoded, lambda body: cls(*body))
 
     def to_json(self) -> str:
+        """Return [identity, events] as JSON text."""
         return to_json([self.identity, self.events])
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("IntervalTreeClock", text, lambda body: cls(*body))
 
     def __le__(self, other: "IntervalTreeClock") -> bool:
         return self.leq(other)
 
     def __eq__(self, other: object) -> bool:
-        """The same ownership and the same knowledge; `compare` asks about knowledge alone."""
+        """Compare both identity and history. `compare` considers only the history."""
         return isinstance(other, IntervalTreeClock) and (self.identity, self.events) == (other.identity, other.events)
 
     def __hash__(self) -> int:
@@ -138,7 +143,7 @@ def _sum(one: Identity, other: Identity) -> Identity:
     if one == 0 or other == 0:
         return other if one == 0 else one
     if one == 1 or other == 1:
-        raise InvalidArgument("two stamps own the same part of [0, 1): one of them was forked and still used")
+        raise InvalidArgument("two stamps own the same part of [0, 1): one was copied, or used after being forked")
     return _normal_identity(_sum(one[0], other[0]), _sum(one[1], other[1]))
 
 
@@ -201,7 +206,7 @@ def _joined(one: Events, other: Events) -> Events:
 
 
 def _fill(identity: Identity, events: Events) -> Events:
-    """Raises what is owned as far as it makes the tree simpler (§5.3.3)."""
+    """Increase the counts in the owned interval wherever that simplifies the tree (§5.3.3)."""
     if identity == 0 or isinstance(events, int):
         return events
     if identity == 1:
@@ -217,7 +222,7 @@ def _fill(identity: Identity, events: Events) -> Events:
 
 
 def _grow(identity: Identity, events: Events) -> tuple[Events, int]:
-    """One event at the cheapest owned place, and its cost: a new node costs more than any depth (§5.3.4)."""
+    """Return the tree with one event at the cheapest owned position, and the cost. New nodes cost most (§5.3.4)."""
     if isinstance(events, int):
         if identity == 1:
             return events + 1, 0

@@ -1,4 +1,4 @@
-"""How do events of several nodes get one order that agrees with cause and effect? Lamport clocks (Lamport 1978)."""
+"""Lamport clocks (Lamport 1978), which give events a total order consistent with causality."""
 
 from typing import Self
 
@@ -8,57 +8,62 @@ from aegis_replication.vector_clock.codec import actor_id, count, from_json, pac
 
 
 class LamportTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
-    """A time of a Lamport clock; equal times are ordered by node, so that the order is total."""
+    """A Lamport time and its node. The node breaks ties, which makes the order total."""
 
     time: int
     node: str
 
 
 class LamportClock:
-    """Counts events: if a happened before b, then a's time is lower. The converse doesn't hold."""
+    """A scalar logical clock: if a happened before b, then a has the lower time. The converse doesn't hold."""
 
     __slots__ = ("node", "value")
 
     def __init__(self, node: str | int, value: int = 0) -> None:
         self.node = actor_id(node)
-        # The time of the latest event here. Only rises.
+        # The time of the latest event. Never decreases.
         self.value = count(value, "value")
 
     def tick(self) -> LamportTimestamp:
-        """A local event, a send included."""
+        """Record a local event, such as sending a message, and return its timestamp."""
         self.value = count(self.value + 1, "value")
         return self.read()
 
     def receive(self, remote: LamportTimestamp | int) -> LamportTimestamp:
-        """The event of receiving a message that was stamped `remote`."""
+        """Record the receipt of a message with timestamp `remote`, and return the new timestamp."""
         self.merge(remote)
         return self.tick()
 
     def merge(self, remote: LamportTimestamp | int) -> None:
-        """Takes the higher time, without an event of its own."""
+        """Advance to `remote` if it is later, without recording an event."""
         self.value = max(self.value, count(remote.time if isinstance(remote, LamportTimestamp) else remote, "remote"))
 
     def read(self) -> LamportTimestamp:
+        """Return the latest timestamp without advancing the clock."""
         return LamportTimestamp(self.value, self.node)
 
     def to_bytes(self) -> bytes:
+        """Return the canonical, platform-independent encoding."""
         return pack("LamportClock", [self.node, self.value])
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("LamportClock", encoded, lambda body: cls(body[0], body[1]))
 
     def to_json(self) -> str:
+        """Return [node, value] as JSON text."""
         return to_json([self.node, self.value])
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("LamportClock", text, lambda body: cls(body[0], body[1]))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, LamportClock) and self.read() == other.read()
 
-    __hash__ = None  # type: ignore[assignment]  # it changes; its timestamps are the keys
+    __hash__ = None  # type: ignore[assignment]  # mutable; use its timestamps as keys
 
     def __repr__(self) -> str:
         return f"LamportClock({self.node!r}, {self.value})"

@@ -1,4 +1,4 @@
-"""How are sets of counts kept small? As runs: sorted, disjoint, never adjacent pairs (first, last), both counted in."""
+"""Sets of integers stored as runs: sorted, disjoint, non-adjacent, inclusive ranges (first, last)."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -8,7 +8,7 @@ Runs: TypeAlias = list[tuple[int, int]]
 
 
 def normalised(runs: Iterable[tuple[int, int]]) -> Runs:
-    """The same counts as runs; the input may overlap and come in any order."""
+    """Sort ranges and coalesce those that overlap or are adjacent."""
     result: Runs = []
     for first, last in sorted(runs):
         if result and first <= result[-1][1] + 1:
@@ -20,11 +20,13 @@ def normalised(runs: Iterable[tuple[int, int]]) -> Runs:
 
 
 def contains(runs: Runs, count: int) -> bool:
+    """Return whether a run contains `count`."""
     at = bisect_right(runs, (count, 2**64)) - 1
     return at >= 0 and count <= runs[at][1]
 
 
 def intersection(one: Runs, other: Runs) -> Runs:
+    """Return the runs of the integers in both sets."""
     result: Runs = []
     i = j = 0
     while i < len(one) and j < len(other):
@@ -39,7 +41,7 @@ def intersection(one: Runs, other: Runs) -> Runs:
 
 
 def difference(one: Runs, other: Runs) -> Runs:
-    """What `one` has and `other` hasn't."""
+    """Return the runs of the integers in `one` but not in `other`."""
     result: Runs = []
     j = 0
     for first, last in one:
@@ -57,4 +59,5 @@ def difference(one: Runs, other: Runs) -> Runs:
 
 
 def covers(one: Runs, other: Runs) -> bool:
+    """Return whether `one` is a superset of `other`."""
     return not difference(other, one)

@@ -1,4 +1,4 @@
-"""Which values of an application come back from bytes and from JSON as they went in? Others are refused, by path."""
+"""Validation that application values round-trip through bytes or JSON. Errors give the path of the invalid part."""
 
 import math
 from enum import Enum
@@ -16,12 +16,12 @@ _PLAIN: Final = frozenset({*_SCALARS, list, dict, tuple})
 
 
 class Carrier(NamedTuple):
-    """What a format has words for, beyond None, bools, numbers, Unicode text, lists, and dicts with text as keys."""
+    """The types that a format supports besides None, bools, numbers, str, lists and dicts with str keys."""
 
     name: str
     has_bytes: bool
     has_infinity: bool
-    has_scalar_keys: bool  # dicts with keys that are no text
+    has_scalar_keys: bool  # dict keys other than str
 
 
 BYTES: Final = Carrier("bytes", has_bytes=True, has_infinity=True, has_scalar_keys=True)
@@ -29,9 +29,9 @@ JSON: Final = Carrier("JSON", has_bytes=False, has_infinity=False, has_scalar_ke
 
 
 def carried(value: Any, carrier: Carrier, path: str, depth: int = DEPTH_MAX) -> Any:
-    """`value` as it is written, the same for equal values of equal types: dicts sorted by the bytes of their keys.
+    """Return the canonical form of a value, with dicts sorted by encoded key.
 
-    UnencodableValue: something in it would come back as something else, or not at all.
+    Raises UnencodableValue if any part would not round-trip.
     """
     value = plain_scalar(value)
     kind = type(value)
@@ -43,14 +43,14 @@ def carried(value: Any, carrier: Carrier, path: str, depth: int = DEPTH_MAX) -> 
             key: carried(checked[key], carrier, f"{path}[{key!r}]", depth - 1)
             for key in sorted(checked, key=msgspec.msgpack.encode)
         }
-    if reason := _refusal(value, carrier):
+    if reason := _unencodable_reason(value, carrier):
         raise UnencodableValue(path, carrier.name, reason)
     return value + 0.0 if kind is float else value  # -0.0 equals 0.0, and so must its bytes
 
 
 def plain_scalar(value: Any) -> Any:
-    """A number or text of another library, such as numpy, as Python's own that equals it; anything else as it is."""
-    if type(value) in _PLAIN or isinstance(value, Enum):  # an enum's member would come back without its name
+    """Convert a scalar of another library, such as NumPy, to the equal built-in. Return other values unchanged."""
+    if type(value) in _PLAIN or isinstance(value, Enum):  # converting an enum member would lose its name
         return value
     if (whole := whole_number(value)) is not None:
         return whole
@@ -64,13 +64,13 @@ def _key(key: Any, carrier: Carrier, path: str) -> Any:
         raise UnencodableValue(
             path, carrier.name, f"the key {key!r} would come back as text: use text keys, or to_bytes()"
         )
-    if reason := _refusal(key, carrier):
+    if reason := _unencodable_reason(key, carrier):
         raise UnencodableValue(path, carrier.name, f"the key {key!r}: {reason}")
     return key
 
 
-def _refusal(value: Any, carrier: Carrier) -> str | None:
-    """Why this can't go, if it is no list and no dict within the depth."""
+def _unencodable_reason(value: Any, carrier: Carrier) -> str | None:
+    """Return why a leaf or a too deeply nested container can't be encoded, or None if it can."""
     kind = type(value)
     if kind is str:
         return None if value.isascii() or is_unicode(value) else "it is not Unicode text: give it as bytes"
@@ -78,14 +78,16 @@ def _refusal(value: Any, carrier: Carrier) -> str | None:
         return None if -(2**63) <= value < 2**64 else "it has more than 64 bits: give it as text"
     if kind is float:
         if math.isnan(value):
-            return "NaN doesn't equal itself, so nobody could tell whether it came back: use None"
-        return "there is no infinity: use None, or text" if math.isinf(value) and not carrier.has_infinity else None
+            return "NaN doesn't equal itself, so it can't round-trip: use None"
+        return (
+            "infinity is not supported: use None, or text" if math.isinf(value) and not carrier.has_infinity else None
+        )
     if kind is bytes:
-        return None if carrier.has_bytes else "there are no bytes: use text, such as base64"
+        return None if carrier.has_bytes else "bytes are not supported: use text, such as base64"
     if kind in _SCALARS:
         return None
     if kind is tuple:
         return "a tuple would come back as a list: use a list"
     if kind in (list, dict):
-        return f"lists and dicts may stand {DEPTH_MAX} deep in each other, and none is a key"
+        return f"lists and dicts can be nested at most {DEPTH_MAX} deep and can't be keys"
     return f"a {kind.__name__} would not come back: use None, bools, numbers, text, bytes, lists and dicts"

@@ -1,4 +1,4 @@
-"""Which dots (actor, count) has a replica seen, gaps included? Version vectors with exceptions (Malkhi, Terry 2005)."""
+"""Version vectors with exceptions (Malkhi and Terry 2005): exact sets of observed events, which may have gaps."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self, TypeAlias
@@ -17,10 +17,10 @@ _NONE: tuple[()] = ()
 
 
 class VersionVector:
-    """A set of dots: per actor a prefix 1..n, and beyond it what came out of order, as runs.
+    """A set of dots, stored per actor as a contiguous prefix 1..n and runs of dots received out of order.
 
-    Merging is the union of sets and never the maximum of dots: a dot that was not seen is never claimed. As with
-    vector clocks, one that was used as a key can't be changed any more.
+    Merging takes the union instead of the maximum, so it never includes an unobserved dot. Hashing a vector makes it
+    immutable; its copies are mutable.
     """
 
     __slots__ = ("_prefix", "_beyond", "_is_key")
@@ -30,11 +30,11 @@ class VersionVector:
     ) -> None:
         # Actor -> n: 1..n are all seen. Invariant: no n is 0.
         self._prefix: dict[str, int] = {}
-        # Actor -> what is seen beyond. Invariant: no list is empty, and its first run starts above prefix + 1.
+        # Actor -> the runs after its prefix. Invariant: no list is empty, and its first run starts above prefix + 1.
         self._beyond: dict[str, Runs] = {}
-        # Whether __hash__ was asked; only rises.
+        # Set by __hash__ and never cleared.
         self._is_key = False
-        if prefix is _NONE and dots is _NONE:  # every copy begins so, and checking arguments costs more than copying
+        if prefix is _NONE and dots is _NONE:  # fast path for copy(): validation costs more than copying
             return
         for actor, last in counts_of(prefix).items():
             if count(last):
@@ -43,14 +43,14 @@ class VersionVector:
             self.add_run(actor, number, number)
 
     def event(self, actor: str) -> Dot:
-        """A new dot of `actor`, seen at once: one above its highest, whatever gaps there are."""
+        """Add and return the dot after the actor's highest, regardless of gaps."""
         actor = actor_id(actor)
         number = self.highest(actor) + 1
         self.add_run(actor, number, number)
         return (actor, number)
 
     def mint(self, actor: str, count: int = 1) -> Dot:
-        """As `event`, for a checked name and `count` dots in a row: the first of them. The fast path of every write."""
+        """Add `count` consecutive dots and return the first. A fast form of `event` for a validated actor id."""
         if self._is_key or actor in self._beyond:
             number = self.highest(actor) + 1
             self.add_run(actor, number, number + count - 1)
@@ -60,11 +60,12 @@ class VersionVector:
         return (actor, last + 1)
 
     def add(self, dot: Dot) -> None:
+        """Add one dot."""
         self.add_run(dot[0], dot[1], dot[1])
 
     def add_run(self, actor: str, first: int, last: int) -> None:
-        """Sees the dots (actor, first) to (actor, last)."""
-        self._changing()
+        """Add the dots from (actor, first) to (actor, last) inclusive."""
+        self._require_mutable()
         actor = actor_id(actor)
         first = count(first, "first", least=1)
         last = count(last, "last", least=first)
@@ -75,8 +76,8 @@ class VersionVector:
             self._replace(actor, [*self.runs(actor), (first, last)])
 
     def merge(self, other: "VersionVector") -> Self:
-        """Sees all that `other` has seen; gives back this vector."""
-        self._changing()
+        """Add all dots of `other` and return this vector."""
+        self._require_mutable()
         prefix = self._prefix
         for actor, last in other._prefix.items():
             if actor in self._beyond:
@@ -86,7 +87,7 @@ class VersionVector:
         for actor, beyond in other._beyond.items():
             last = prefix.get(actor, 0)
             if len(beyond) == 1 and beyond[0][0] <= last + 1 and actor not in self._beyond:
-                prefix[actor] = max(last, beyond[0][1])  # it goes on where this one ends: so do most deltas
+                prefix[actor] = max(last, beyond[0][1])  # the run extends the prefix, as in most deltas
             else:
                 self._replace(actor, [*self.runs(actor), *beyond])
         return self
@@ -94,42 +95,44 @@ class VersionVector:
     sync = merge
 
     def rename(self, actor: str, to: str, by: int) -> None:
-        """Sees `actor`'s dots as dots of `to`, their numbers raised by `by`, and none of `actor` any more."""
-        self._changing()
+        """Replace each dot (actor, n) with (to, n + by)."""
+        self._require_mutable()
         moved = [(first + by, last + by) for first, last in self.runs(actor)]
         self._replace(actor, [])
         self._replace(to, [*self.runs(to), *moved])
 
     def missing(self, other: "VersionVector") -> "VersionVector":
-        """The dots that `other` has seen and this vector hasn't: what to ask `other` for."""
+        """Return the dots that `other` has and this vector lacks."""
         return other.minus(self)
 
     def minus(self, other: "VersionVector") -> "VersionVector":
-        """The dots of this vector that `other` hasn't."""
+        """Return the dots that this vector has and `other` lacks."""
         return self._each(lambda actor, seen: run_sets.difference(seen, other.runs(actor)))
 
     def meet(self, other: "VersionVector") -> "VersionVector":
-        """The dots that both have."""
+        """Return the intersection of both vectors."""
         return self._each(lambda actor, seen: run_sets.intersection(seen, other.runs(actor)))
 
     def without(self, dots: Iterable[Dot]) -> "VersionVector":
+        """Return a copy without the given dots."""
         return self.minus(VersionVector.of(dots))
 
     def covers(self, other: "VersionVector") -> bool:
-        """Has this vector all dots of `other`?"""
+        """Return whether this vector contains all dots of `other`."""
         prefix, beyond = self._prefix, self._beyond
         if not other._beyond and not beyond:
             return all(prefix.get(actor, 0) >= last for actor, last in other._prefix.items())
         return all(run_sets.covers(self.runs(actor), other.runs(actor)) for actor in other.actors)
 
     def compare(self, other: "VersionVector") -> Ordering:
+        """Return the causal relation of this vector to `other`, by set inclusion."""
         after, before = self.covers(other), other.covers(self)
         if before and after:
             return Ordering.EQUAL
         return Ordering.AFTER if after else Ordering.BEFORE if before else Ordering.CONCURRENT
 
     def exceptions(self) -> list[Dot]:
-        """The dots below an actor's highest that were not seen, sorted."""
+        """Return the missing dots below each actor's highest, sorted."""
         return [
             (actor, number)
             for actor in sorted(self._beyond)
@@ -138,62 +141,65 @@ class VersionVector:
         ]
 
     def missing_ranges(self) -> dict[str, Runs]:
-        """The exceptions as runs per actor."""
+        """Return the result of `exceptions` as runs per actor."""
         return {
             actor: run_sets.difference([(1, self.highest(actor))], self.runs(actor)) for actor in sorted(self._beyond)
         }
 
     def runs(self, actor: str) -> Runs:
-        """What was seen of `actor`, as sorted runs (first, last)."""
+        """Return the actor's dots as sorted, inclusive runs (first, last)."""
         actor = _name(actor)
         last = self._prefix.get(actor, 0)
         beyond = self._beyond.get(actor, [])
         return [(1, last), *beyond] if last else [*beyond]
 
     def prefix(self, actor: str) -> int:
-        """The highest n for which all of 1..n was seen."""
+        """Return the highest n such that the actor's dots 1..n are all present."""
         return self._prefix.get(_name(actor), 0)
 
     def highest(self, actor: str) -> int:
+        """Return the number of the actor's highest dot, or 0 if it has none."""
         actor = _name(actor)
         beyond = self._beyond.get(actor)
         return beyond[-1][1] if beyond else self._prefix.get(actor, 0)
 
     @property
     def prefixes(self) -> Mapping[str, int]:
-        """Actor -> n for which all of 1..n was seen; what lies beyond a gap isn't in it. A view, not a copy."""
+        """A live view that maps each actor to its `prefix`. Dots after a gap are not included."""
         return self._prefix
 
     @property
     def actors(self) -> list[str]:
+        """The sorted ids of the actors that have dots."""
         return sorted(self._prefix.keys() | self._beyond.keys()) if self._beyond else sorted(self._prefix)
 
     @property
     def has_gaps(self) -> bool:
-        """Has anything come out of order, and not yet what was missing before it?"""
+        """Whether any dot is missing below an actor's highest."""
         return bool(self._beyond)
 
     @property
     def gap_count(self) -> int:
-        """How many runs stand beyond the prefixes: 0 when nothing came out of order."""
+        """The number of gaps, which equals the number of runs after the prefixes."""
         return sum(map(len, self._beyond.values()))
 
     def dots(self) -> Iterator[Dot]:
-        """Each dot, sorted. There may be very many: `runs` tells the same."""
+        """Yield every dot in sorted order. For large vectors, `runs` is more compact."""
         for actor in self.actors:
             for first, last in self.runs(actor):
                 for number in range(first, last + 1):
                     yield actor, number
 
     def to_clock(self) -> VectorClock:
-        """The prefixes alone: dots beyond a gap are left out, so that nothing unseen is claimed."""
+        """Return the prefixes as a VectorClock. Dots after a gap are omitted, so it includes no unobserved event."""
         return VectorClock(self._prefix)
 
     def copy(self) -> "VersionVector":
-        twin = VersionVector()
-        twin._prefix.update(self._prefix)
-        twin._beyond.update({actor: [*beyond] for actor, beyond in self._beyond.items()})
-        return twin
+        """Return an independent, mutable copy."""
+        clone = VersionVector()
+        clone._prefix.update(self._prefix)
+        clone._beyond.update({actor: [*beyond] for actor, beyond in self._beyond.items()})
+        return clone
 
     __copy__ = copy
 
@@ -202,7 +208,7 @@ class VersionVector:
 
     @staticmethod
     def of_runs(runs: Iterable[tuple[str, int, int]]) -> "VersionVector":
-        """The set of the dots (actor, first) to (actor, last) of each run."""
+        """Create a vector from inclusive runs (actor, first, last)."""
         by_actor: dict[str, Runs] = {}
         for actor, first, last in runs:
             by_actor.setdefault(actor, []).append((first, last))
@@ -213,15 +219,16 @@ class VersionVector:
 
     @staticmethod
     def of(dots: Iterable[Dot]) -> "VersionVector":
-        """The set of these dots."""
+        """Create a vector that contains exactly these dots."""
         return VersionVector.of_runs((actor, number, number) for actor, number in several("dots", dots))
 
     def body(self) -> list[Any]:
-        """As plain values, canonical: sorted pairs of actor and [first, last, first, last, ...]."""
+        """Return the canonical serializable form: sorted pairs of actor and [first, last, first, last, ...]."""
         return [[actor, [number for run in self.runs(actor) for number in run]] for actor in self.actors]
 
     @classmethod
     def from_body(cls, body: Any) -> Self:
+        """Create a vector from the result of `body`."""
         result = cls()
         for actor, flat in body:
             if type(flat) is not list or not flat or len(flat) % 2:
@@ -231,18 +238,21 @@ class VersionVector:
         return result
 
     def to_bytes(self) -> bytes:
-        """The same for equal vectors, on every host."""
+        """Return the canonical, platform-independent encoding."""
         return pack("VersionVector", self.body())
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("VersionVector", encoded, cls.from_body)
 
     def to_json(self) -> str:
+        """Return `body()` as JSON text."""
         return to_json(self.body())
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("VersionVector", text, cls.from_body)
 
     def __contains__(self, dot: Dot) -> bool:
@@ -254,7 +264,7 @@ class VersionVector:
         return beyond is not None and run_sets.contains(beyond, number)
 
     def __len__(self) -> int:
-        """How many dots."""
+        """Return the number of dots."""
         dot_count = sum(self._prefix.values())
         for beyond in self._beyond.values():
             for first, last in beyond:
@@ -280,7 +290,7 @@ class VersionVector:
         return self != other and self.covers(other)
 
     def __hash__(self) -> int:
-        self._is_key = True  # a key that changes is never found again
+        self._is_key = True  # freeze, because the hash of a key must not change
         return hash(self.to_bytes())
 
     def __repr__(self) -> str:
@@ -298,7 +308,7 @@ class VersionVector:
         return result
 
     def _replace(self, actor: str, found: Runs) -> None:
-        """Makes `found` all that was seen of `actor`."""
+        """Replace all dots of `actor` with the runs `found`."""
         merged = run_sets.normalised(found) if len(found) > 1 else [*found]
         self._prefix.pop(actor, None)
         self._beyond.pop(actor, None)
@@ -307,14 +317,16 @@ class VersionVector:
         if merged:
             self._beyond[actor] = merged
 
-    def _changing(self) -> None:
+    def _require_mutable(self) -> None:
         if self._is_key:
-            raise InvalidArgument(f"{self!r} is a key of a set or dict and can't change: change a copy()")
+            raise InvalidArgument(
+                f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
+            )
 
 
 def _name(actor: str | int) -> str:
-    """A whole number names the same actor as its text."""
+    """Convert an integer actor id to the equivalent str."""
     if type(actor) is str:
         return actor
     number = whole_number(actor)
-    return actor if number is None else str(number)  # type: ignore[return-value]  # what names no actor is in no vector
+    return actor if number is None else str(number)  # type: ignore[return-value]  # an invalid id matches nothing

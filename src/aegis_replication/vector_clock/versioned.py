@@ -1,4 +1,4 @@
-"""What does a value with its version look like? A value, the vector clock it was written at, and a time to show."""
+"""Values versioned with a vector clock."""
 
 from typing import Any, Self
 
@@ -11,7 +11,7 @@ from aegis_replication.vector_clock.values import BYTES, JSON, Carrier, carried
 
 
 class VersionedValue(msgspec.Struct, frozen=True):
-    """A value and its version. The clock alone decides what came first; the timestamp is for people."""
+    """A value and the vector clock of its write. Only the clock determines order; the timestamp is informational."""
 
     value: Any
     clock: VectorClock
@@ -21,34 +21,43 @@ class VersionedValue(msgspec.Struct, frozen=True):
         if type(self.clock) is not VectorClock:
             raise InvalidArgument(f"clock {self.clock!r}: give a VectorClock")
         msgspec.structs.force_setattr(self, "timestamp_ms", count(self.timestamp_ms, "timestamp_ms"))
-        msgspec.structs.force_setattr(self, "clock", self.clock.copy())  # the caller's goes on counting
+        msgspec.structs.force_setattr(self, "clock", self.clock.copy())  # the caller may mutate its clock
 
     def compare(self, other: "VersionedValue") -> Ordering:
+        """Return the causal relation of this version to `other`."""
         return self.clock.compare(other.clock)
 
     def happened_before(self, other: "VersionedValue") -> bool:
+        """Return whether this version strictly precedes `other`."""
         return self.clock.happened_before(other.clock)
 
     def happened_after(self, other: "VersionedValue") -> bool:
+        """Return whether this version strictly follows `other`."""
         return self.clock.happened_after(other.clock)
 
     def is_concurrent_with(self, other: "VersionedValue") -> bool:
+        """Return whether the versions differ and neither precedes the other."""
         return self.clock.is_concurrent_with(other.clock)
 
     def to_bytes(self) -> bytes:
-        """The same for equal values of equal types. UnencodableValue: this value can't come back as it is."""
+        """Return the canonical encoding, identical for equal values of equal types.
+
+        Raises UnencodableValue if a value would not round-trip.
+        """
         return pack("VersionedValue", self._body(BYTES))
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
+        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
         return unpack("VersionedValue", encoded, lambda body: cls._from_body(body, BYTES))
 
     def to_json(self) -> str:
-        """UnencodableValue: JSON has no word for (part of) this value."""
+        """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
         return to_json(self._body(JSON))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
+        """Decode the result of `to_json`. Raises UndecodableBytes."""
         return from_json("VersionedValue", text, lambda body: cls._from_body(body, JSON))
 
     def __hash__(self) -> int:
