@@ -267,7 +267,7 @@ def test_weights_too_small_to_be_honoured_are_refused() -> None:
         HashRing(nodes=["n1"]).add_node("n2", weight=0.001)
     with pytest.raises(InvalidWeight, match="65,536"):
         HashRing(nodes=["n1"]).add_node("n2", weight=1e6)
-    with pytest.raises(InvalidWeight, match="makes inf points"):
+    with pytest.raises(InvalidWeight, match="gives inf virtual nodes"):
         HashRing(nodes=["n1"]).add_node("n2", weight=1e308)
     with pytest.raises(InvalidWeight, match="slots"):
         MaglevHash(nodes=["n1"]).add_node("n2", weight=1e-9)

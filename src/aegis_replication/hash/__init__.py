@@ -1,4 +1,4 @@
-"""Where does a key live? One `Placement` protocol over eight consistent-hashing algorithms; docs/hash.md shows them."""
+"""Consistent hashing: eight algorithms that implement the `Placement` protocol. See docs/hash.md."""
 
 from aegis_replication.hash.anchor import AnchorHash
 from aegis_replication.hash.bounded_load import BoundedLoad
@@ -23,7 +23,7 @@ from aegis_replication.hash.registry import ALGORITHMS, placement_from_bytes
 from aegis_replication.hash.rendezvous import RendezvousHash
 from aegis_replication.hash.ring import HashRing, VirtualNode
 
-# Shorter names, and those of the original.
+# Aliases.
 ConsistentHash = Placement
 Maglev = MaglevHash
 MultiProbe = MultiProbeHash

@@ -1,4 +1,4 @@
-"""AnchorHash (Mendelson et al. 2020): any node may leave at any time, and nothing but its own keys ever moves."""
+"""AnchorHash (Mendelson et al. 2020): any node can be removed, and only its own keys move."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from sys import getsizeof
@@ -18,36 +18,36 @@ CAPACITY_MAX = 1 << 20
 
 
 class AnchorHistory(msgspec.Struct, frozen=True, gc=False):
-    """Which buckets are in use, and in which order the others were given up: the last of them is used next."""
+    """The bucket of each node and the stack of removed buckets. The most recently removed bucket is reused first."""
 
     capacity: int
     buckets: dict[str, int]
-    # All buckets from this one up were never used. They count as given up first, from the last one down.
+    # The lowest bucket never used. It and all higher buckets count as removed first, in descending order.
     first_fresh: int
-    # The others that are unused, in the order in which they were given up.
+    # The other unused buckets, in order of removal.
     given_up: tuple[int, ...]
 
     @property
     def unused(self) -> list[int]:
-        """All unused buckets in the order in which they were given up."""
+        """All unused buckets, in order of removal."""
         return [*range(self.capacity - 1, self.first_fresh - 1, -1), *self.given_up]
 
 
 class Anchor:
-    """The paper's arrays (§4, Algorithm 3), indexed by bucket; `names` says which node has the bucket."""
+    """The paper's arrays (§4, Algorithm 3), indexed by bucket. `names` maps buckets to node ids."""
 
     __slots__ = ("size_when_removed", "working", "place", "successor", "names")
 
     def __init__(self, capacity: int, history: AnchorHistory) -> None:
-        self.size_when_removed = [0] * capacity  # A: how many were left when it was removed; 0 = in use
+        self.size_when_removed = [0] * capacity  # A: working set size after the bucket's removal; 0 = in use
         self.working = list(range(capacity))  # W
-        self.place = list(range(capacity))  # L: where in W a bucket stands
+        self.place = list(range(capacity))  # L: the bucket's index in W
         self.successor = list(range(capacity))  # K
         left = capacity
         for bucket in history.unused:
             left -= 1
             self.size_when_removed[bucket] = left
-            # Here in the place of the removed bucket stands now the last one of W.
+            # The last bucket of W replaces the removed one.
             self.working[self.place[bucket]] = self.successor[bucket] = self.working[left]
             self.place[self.working[left]] = self.place[bucket]
         self.names = [""] * capacity
@@ -55,11 +55,11 @@ class Anchor:
             self.names[bucket] = name
 
     def lookup(self, position: int) -> int:
-        """The bucket in use that has this position."""
+        """Return the working bucket for a position."""
         sizes, successor = self.size_when_removed, self.successor
         bucket = position % len(sizes)
         while sizes[bucket]:
-            # The bucket is gone: draw anew among those that were in use when it went.
+            # Rehash among the buckets that were in use when this one was removed.
             drawn = mix(position, bucket) % sizes[bucket]
             while sizes[drawn] >= sizes[bucket]:
                 drawn = successor[drawn]
@@ -68,9 +68,10 @@ class Anchor:
 
 
 class AnchorHash(PlacementBase[Anchor]):
-    """Even, small, about as fast as jump hash, and free to remove any node. Adding one back undoes the last removal.
+    """A balanced, compact placement that is about as fast as jump hash and can remove any node.
 
-    `capacity` is the most nodes it can ever hold; the order of changes is part of the placement, and of its bytes.
+    A new node takes the bucket of the last removed one. `capacity` is the maximum number of nodes. The placement and
+    its encoding depend on the order of changes.
     """
 
     __slots__ = ("_capacity",)
@@ -89,6 +90,7 @@ class AnchorHash(PlacementBase[Anchor]):
 
     @property
     def capacity(self) -> int:
+        """The maximum number of nodes."""
         return self._capacity
 
     def _build(self, snapshot: Snapshot[Anchor]) -> Anchor:
@@ -115,7 +117,7 @@ class AnchorHash(PlacementBase[Anchor]):
 
     # --- history: which node has which bucket ---------------------------------------------------------------------
 
-    def _history_of_none(self) -> AnchorHistory:
+    def _empty_history(self) -> AnchorHistory:
         return AnchorHistory(self._capacity, {}, 0, ())
 
     def _history_added(self, nodes: dict[str, Node], history: AnchorHistory, added: Sequence[Node]) -> AnchorHistory:

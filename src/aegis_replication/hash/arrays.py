@@ -1,4 +1,4 @@
-"""How do batches get faster with numpy? Same answers, bit for bit; without numpy nothing here is used."""
+"""Optional NumPy implementations of batch lookups. Their results are identical to those of single lookups."""
 
 from collections.abc import Sequence
 from importlib import import_module
@@ -23,7 +23,7 @@ _JUMP_MULTIPLIER = 2862933555777941757
 
 
 def positions_array(digests: bytes) -> Any:
-    """An array of uint64 from eight bytes for each, the highest first."""
+    """Convert concatenated 8-byte big-endian digests to an array of uint64."""
     return numpy.frombuffer(digests, dtype=">u8").astype(numpy.uint64)
 
 
@@ -41,7 +41,7 @@ class RingArrays:
         self._shift = numpy.uint64(shift)
 
     def locate(self, positions: Any) -> list[str]:
-        """The owner of each position in an array of uint64."""
+        """Return the owner of each position in an array of uint64."""
         slots = (positions >> self._shift).astype(numpy.intp)
         owners = self._table.take(slots)
         mixed = numpy.flatnonzero(self._is_mixed.take(slots))
@@ -52,7 +52,7 @@ class RingArrays:
 
 
 def jump_array(positions: Any, bucket_count: int) -> Any:
-    """The buckets, as an array of int64, of an array of uint64 positions."""
+    """Return the jump hash buckets (int64) for an array of positions (uint64)."""
     buckets = numpy.empty(len(positions), dtype=numpy.int64)
     for start in range(0, len(positions), BATCH_CHUNK):
         after = start + BATCH_CHUNK
@@ -61,7 +61,7 @@ def jump_array(positions: Any, bucket_count: int) -> Any:
 
 
 def _jump_chunk(positions: Any, bucket_count: int, buckets: Any) -> None:
-    """One round of the loop for all that still jump; who lands beyond the last bucket drops out."""
+    """Fill `buckets` with a vectorized jump loop. A position leaves the loop when it jumps past the last bucket."""
     still = numpy.arange(len(positions))
     state = positions.copy()
     bucket = numpy.zeros(len(positions), dtype=numpy.float64)
@@ -70,12 +70,12 @@ def _jump_chunk(positions: Any, bucket_count: int, buckets: Any) -> None:
         state += numpy.uint64(1)
         steps = (state >> numpy.uint64(33)).astype(numpy.float64)
         steps += 1.0
-        # The same operations in the same order as for a single key: the same bits come out.
+        # Keep the scalar version's order of operations, so that rounding is identical.
         numpy.divide(2147483648.0, steps, out=steps)
         steps *= bucket + 1.0
         numpy.floor(steps, out=steps)
-        goes_on = steps < bucket_count
-        buckets[still[~goes_on]] = bucket[~goes_on]
-        if not goes_on.any():
+        continues = steps < bucket_count
+        buckets[still[~continues]] = bucket[~continues]
+        if not continues.any():
             return
-        still, state, bucket = still[goes_on], state[goes_on], steps[goes_on]
+        still, state, bucket = still[continues], state[continues], steps[continues]

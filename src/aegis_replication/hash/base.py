@@ -1,4 +1,4 @@
-"""What do all placement algorithms share? Membership, replicas, plans, statistics and bytes around one lookup."""
+"""The base class of placements: membership, replica selection, movement plans, statistics and serialization."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Generic, Self, TypeVar
@@ -40,89 +40,89 @@ NODES_SHOWN = 8
 
 
 class Snapshot(Generic[View]):
-    """One complete state. Never changed after it is published, but for `view`, which is computed once from the rest."""
+    """The complete state of a placement. Once published it is immutable, except for the lazily built `view`."""
 
     __slots__ = ("nodes", "history", "view", "basis")
 
     def __init__(self, nodes: dict[str, Node], history: Any = None, basis: Any = None) -> None:
         # In order of addition.
         self.nodes = nodes
-        # What the present state owes to the order of past changes; None where only the set of nodes matters.
+        # State that depends on the order of past changes. None if only the set of nodes matters.
         self.history = history
         # The lookup tables, built when first needed, so that adding many nodes one by one stays cheap.
         self.view: View | None = None
-        # The last snapshot with a view, where the algorithm makes the next view of it. None once that is done.
+        # An earlier snapshot from whose view this one's is built incrementally. None afterwards.
         self.basis = basis
 
 
 class PlacementBase(Generic[View]):
-    """An algorithm says how to build its view of a snapshot and how to look up a position; the rest is here."""
+    """The shared implementation of `Placement`. Subclasses build a view of a snapshot and look up positions in it."""
 
     __slots__ = ("_function", "_digest", "_snapshot", "__weakref__")
 
     algorithm: ClassVar[str]
-    # Weights other than 1 are refused where the algorithm can't honour them.
+    # If false, weights other than 1 are rejected.
     accepts_weights: ClassVar[bool] = False
     position_bits: ClassVar[int] = POSITION_BITS
 
     def __init__(self, nodes: Nodes, function: str | HashFunction) -> None:
         self._function = hash_function(function)
         self._digest = self._function.digest
-        self._snapshot: Snapshot[View] = Snapshot({}, self._history_of_none())
+        self._snapshot: Snapshot[View] = Snapshot({}, self._empty_history())
         self.add_nodes(nodes)
 
-    # --- what an algorithm says ---------------------------------------------------------------------------------
+    # --- hooks for subclasses ----------------------------------------------------------------------------------------
 
     def _build(self, snapshot: Snapshot[View]) -> View:
         raise NotImplementedError
 
     def _basis(self, before: Snapshot[View]) -> Any:
-        """What the snapshot after the one `before` has as its basis."""
+        """Return the basis for the snapshot that follows `before`."""
         return None
 
     def _node_at(self, view: View, position: int) -> str:
-        """The primary of `position`; there is at least one node."""
+        """Return the primary node of `position`. The view has at least one node."""
         raise NotImplementedError
 
     def _order_at(self, view: View, position: int) -> Iterator[str]:
-        """All nodes, each once, in the order in which they would take over."""
+        """Yield every node once, in failover order."""
         raise NotImplementedError
 
     def _cuts(self, view: View) -> list[int] | None:
-        """Ascending positions, each the last one before the primary may change; None: only sampling tells."""
+        """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
         return None
 
     def _steps(self, view: View, position: int) -> Iterator[str]:
-        """The part of `explain` that only this algorithm knows."""
+        """Yield the algorithm-specific steps of `explain`."""
         raise NotImplementedError
 
     def _parameters(self) -> dict[str, int | float]:
-        """Constructor arguments that the placement depends on."""
+        """Return the constructor arguments that affect the placement."""
         return {}
 
     def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
-        """In the order in which they are encoded: by name where the order of additions doesn't matter."""
+        """Return the nodes in encoding order: by id, unless the order of addition matters."""
         return (nodes[id] for id in sorted(nodes))
 
-    def _history_of_none(self) -> Any:
+    def _empty_history(self) -> Any:
         return None
 
     def _history_added(self, nodes: dict[str, Node], history: Any, added: Sequence[Node]) -> Any:
-        """The history once `nodes`, which includes `added`, are there. May raise to refuse."""
+        """Return the history after an addition, or raise to reject it. `nodes` already includes `added`."""
         return None
 
     def _history_removed(self, nodes: dict[str, Node], history: Any, removed: Node) -> Any:
         return None
 
     def _check_weights(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
-        """Refuses weights that can't be honoured once `nodes`, among them those that `changed`, are there."""
+        """Raise if a weight is unsupported. `nodes` is the new membership, including the `changed` nodes."""
         if self.accepts_weights:
             return
         for node in changed:
             if node.weight != 1.0:
                 raise NotSupported(
-                    f"{self.algorithm} can't weigh nodes ({node.id!r} has weight {node.weight:g}): "
-                    "use HashRing or RendezvousHash"
+                    f"{self.algorithm} doesn't support weights ({node.id!r} has weight {node.weight:g}): use HashRing "
+                    "or RendezvousHash"
                 )
 
     def _table_bytes(self, view: View) -> int:
@@ -132,15 +132,17 @@ class PlacementBase(Generic[View]):
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """In order of addition; their labels are copies."""
+        """Copies of the nodes, in order of addition."""
         return tuple(Node(node.id, node.weight, {**node.labels}) for node in self._snapshot.nodes.values())
 
     @property
     def node_count(self) -> int:
+        """The number of nodes."""
         return len(self._snapshot.nodes)
 
     @property
     def is_empty(self) -> bool:
+        """Whether the placement has no nodes."""
         return not self._snapshot.nodes
 
     def __len__(self) -> int:
@@ -150,11 +152,14 @@ class PlacementBase(Generic[View]):
         return id in self._snapshot.nodes
 
     def add_node(self, id: str, *, weight: float = 1.0, labels: Mapping[str, str] | None = None) -> None:
-        """Takes a share of the keys from the others. Raises DuplicateNode, InvalidNode, InvalidWeight, NotSupported."""
+        """Add a node, which takes a share of the keys from the others.
+
+        Raises DuplicateNode, InvalidNode, InvalidWeight, or NotSupported if the algorithm can't apply the weight.
+        """
         self.add_nodes((checked_node(id, weight, labels),))
 
     def add_nodes(self, nodes: Nodes) -> None:
-        """Adds all of them or, if one is refused, none. A mapping gives names and weights."""
+        """Add ids, `Node` objects or a mapping of ids to weights. If any node is rejected, none is added."""
         added = checked_nodes(nodes)
         before = self._snapshot
         after = dict(before.nodes)
@@ -169,105 +174,111 @@ class PlacementBase(Generic[View]):
             self._snapshot = Snapshot(after, self._history_added(after, before.history, added), self._basis(before))
 
     def add(self, id: str, *, weight: float = 1.0, labels: Mapping[str, str] | None = None) -> None:
-        """Like add_node, but does nothing when this very node, weight and labels included, is there already."""
+        """Add a node idempotently: do nothing if it is present with the same weight and labels."""
         if self._snapshot.nodes.get(id) != checked_node(id, weight, labels):
             self.add_node(id, weight=weight, labels=labels)
 
     def remove_node(self, id: str) -> None:
-        """Gives its keys to the others. Raises UnknownNode, NotSupported."""
+        """Remove a node and reassign its keys.
+
+        Raises UnknownNode, or NotSupported if the algorithm can only remove its newest node.
+        """
         before = self._snapshot
-        removed = self._known(id)
+        removed = self._require_node(id)
         after = dict(before.nodes)
         del after[id]
         self._snapshot = Snapshot(after, self._history_removed(after, before.history, removed), self._basis(before))
 
     def remove(self, id: str) -> None:
-        """Like remove_node, but does nothing when the node isn't there."""
+        """Remove a node idempotently: do nothing if it is absent."""
         if id in self._snapshot.nodes:
             self.remove_node(id)
 
     def set_weight(self, id: str, weight: float) -> None:
-        """Raises UnknownNode, InvalidWeight, NotSupported."""
+        """Change the weight of a node. Raises UnknownNode, InvalidWeight or NotSupported."""
         before = self._snapshot
-        old = self._known(id)
+        old = self._require_node(id)
         node = checked_node(id, weight, old.labels)
         after = {**before.nodes, id: node}
         self._check_weights(after, (node,))
-        self._snapshot = Snapshot(after, self._history_reweighed(after, before.history), self._basis(before))
+        self._snapshot = Snapshot(after, self._history_reweighted(after, before.history), self._basis(before))
 
-    def _history_reweighed(self, nodes: dict[str, Node], history: Any) -> Any:
+    def _history_reweighted(self, nodes: dict[str, Node], history: Any) -> Any:
         return history
 
     def copy(self) -> Self:
-        """An independent placement in the same state, in constant time."""
-        twin = type(self).__new__(type(self))
+        """Return an independent copy in constant time."""
+        clone = type(self).__new__(type(self))
         for kind in type(self).__mro__:
             for name in getattr(kind, "__slots__", ()):
                 if name != "__weakref__":
-                    setattr(twin, name, getattr(self, name))
-        return twin
+                    setattr(clone, name, getattr(self, name))
+        return clone
 
     # --- lookups ------------------------------------------------------------------------------------------------
 
     @property
     def hash_function(self) -> str:
+        """The name of the hash function."""
         return self._function.name
 
     def key_position(self, key: Key) -> int:
-        """The key's position in [0, 2**position_bits). Raises InvalidKey."""
+        """Return the key's position in [0, 2**position_bits). Raises InvalidKey."""
         return self._digest(key_bytes(key))
 
     def get_node(self, key: Key) -> str:
-        """The key's primary. Raises EmptyPlacement, InvalidKey."""
+        """Return the id of the key's primary node. Raises EmptyPlacement or InvalidKey."""
         return self._node_at(self._view(), self.key_position(key))
 
     def get_nodes(self, key: Key, n: int, spread: Sequence[str] = (), *, strict: bool = False) -> Replicas:
-        """Up to `n` distinct nodes, primary first, over as many values of each `spread` label as there are.
+        """Return up to `n` distinct nodes, primary first, covering as many values of each `spread` label as possible.
 
-        What couldn't be met stands in the answer's `unmet`; with `strict` it raises SpreadNotMet instead.
+        Unsatisfied constraints are listed in the result's `unmet`. If `strict` is true, they raise SpreadNotMet
+        instead.
         """
         snapshot = self._snapshot
         order = self._order_at(self._view(snapshot), self.key_position(key))
         return choose(order, snapshot.nodes, n, spread, strict=strict)
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
-        """`[get_node(key) for key in keys]`, all from one state, faster."""
+        """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         view, node_at = self._view(), self._node_at
         return [node_at(view, position) for position in map_keys(listed_keys(keys), self._digest)]
 
     def node_at(self, position: int) -> str:
-        """The primary of a key with this position."""
+        """Return the primary node of a position."""
         return self._node_at(self._view(), self._checked_position(position))
 
     def nodes_at(self, position: int, n: int, spread: Sequence[str] = ()) -> Replicas:
+        """Return up to `n` distinct nodes for a position, as `get_nodes` does for a key."""
         snapshot = self._snapshot
         order = self._order_at(self._view(snapshot), self._checked_position(position))
         return choose(order, snapshot.nodes, n, spread, strict=False)
 
     def cuts(self) -> list[int] | None:
-        """Ascending positions, each the last one before the primary may change; None: only sampling tells."""
+        """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
         return self._cuts(self._view())
 
-    # --- what operators ask -------------------------------------------------------------------------------------
+    # --- planning and inspection -------------------------------------------------------------------------------------
 
     def diff(
         self, other: Placement, *, replicas: int = 1, spread: Sequence[str] = (), sample_count: int = 16_384
     ) -> MovementPlan:
-        """What must be copied, and from where, when this placement is replaced by `other`.
+        """Return the data movement needed to replace this placement with `other`.
 
-        Exact, with ranges of positions, where both have boundaries over the same hash function (HashRing, KetamaRing,
-        Maglev, BoundedLoad); elsewhere estimated from `sample_count` positions, with a standard error of at most
-        1 / (2 * sqrt(sample_count)). Raises EmptyPlacement, InvalidCount.
+        If both have boundaries (HashRing, KetamaRing, Maglev, BoundedLoad) and the same hash function, the plan is
+        exact and lists position ranges. Otherwise it is estimated from `sample_count` positions, with a standard error
+        of at most 1 / (2 * sqrt(sample_count)). Raises EmptyPlacement or InvalidCount.
         """
         return movement_plan(self.copy(), other.copy(), replicas=replicas, spread=spread, sample_count=sample_count)
 
     def stats(self, *, sample_count: int = 16_384) -> PlacementStats:
-        """How evenly the key space is shared; exact or estimated as in `diff`. Raises EmptyPlacement."""
+        """Return balance statistics, exact or estimated as in `diff`. Raises EmptyPlacement."""
         still = self.copy()
         return placement_stats(still, still._table_bytes(still._view()), sample_count=sample_count)
 
     def explain(self, key: Key) -> Explanation:
-        """Why the key is where it is. Raises EmptyPlacement, InvalidKey."""
+        """Return the steps that map a key to its node. Raises EmptyPlacement or InvalidKey."""
         view, position = self._view(), self.key_position(key)
         order = list(self._order_at(view, position))
         steps = (f"{self._function.name}({key!r}) = {position}", *self._steps(view, position))
@@ -282,10 +293,10 @@ class PlacementBase(Generic[View]):
             steps=steps,
         )
 
-    # --- bytes --------------------------------------------------------------------------------------------------
+    # --- serialization -----------------------------------------------------------------------------------------------
 
     def to_bytes(self) -> bytes:
-        """Versioned bytes, equal for equal placements on every host."""
+        """Return a versioned encoding that is identical for equal placements on every host."""
         snapshot = self._snapshot
         return encode(
             Payload(
@@ -299,7 +310,7 @@ class PlacementBase(Generic[View]):
 
     @classmethod
     def from_bytes(cls, encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Self:
-        """The placement that `to_bytes` encoded; pass the functions that this package doesn't bring.
+        """Decode the result of `to_bytes`. Pass any custom hash function in `hash_functions`.
 
         Raises CorruptPlacement, IncompatibleVersion, UnknownHashFunction.
         """
@@ -339,10 +350,10 @@ class PlacementBase(Generic[View]):
         return None
 
     def __eq__(self, other: object) -> bool:
-        """Whether both place every key alike, now and after equal changes."""
+        """Return whether both place all keys identically, now and after the same changes."""
         return isinstance(other, PlacementBase) and self.to_bytes() == other.to_bytes()
 
-    __hash__ = None  # type: ignore[assignment]  # it can be changed
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
         shown = [f"{node.id}*{node.weight:g}" if node.weight != 1 else node.id for node in self.nodes[:NODES_SHOWN]]
@@ -360,7 +371,7 @@ class PlacementBase(Generic[View]):
             snapshot.basis = None
         return view
 
-    def _known(self, id: str) -> Node:
+    def _require_node(self, id: str) -> Node:
         if (node := self._snapshot.nodes.get(id)) is None:
             some = ", ".join(list(self._snapshot.nodes)[:NODES_SHOWN]) or "none"
             raise UnknownNode(f"node {id!r} is not in this placement of {self.node_count} nodes ({some})")

@@ -1,4 +1,4 @@
-"""Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2018): no node above its cap, ever."""
+"""Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2018)."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -28,21 +28,23 @@ VNODES_DEFAULT = 150
 
 
 class BoundedView:
+    """The lookup tables of a BoundedLoad placement."""
+
     __slots__ = ("owners", "ring")
 
     def __init__(self, owners: list[str], ring: HashRing) -> None:
         # The node of each partition.
         self.owners = owners
-        # Who would take over: the ring that the assignment follows as far as the caps allow.
+        # The ring that defines the failover order, and the assignment as far as the caps allow.
         self.ring = ring
 
 
 class BoundedLoad(PlacementBase[BoundedView]):
-    """A fixed number of partitions over a ring; no node holds more than ceil(load_factor * its fair number of them).
+    """A fixed number of partitions on a ring, with at most ceil(load_factor * fair share) of them on each node.
 
-    A change starts from the assignment that stands and moves only what it must: the partitions of a node that left,
-    those that the ring gives to a new node, and those above a cap that fell. The order of changes is therefore part of
-    the placement, and of its bytes. The cap holds for primaries; replicas follow the ring.
+    A change moves only the partitions of a removed node, those that the ring assigns to a new node, and those above a
+    lowered cap. The placement and its encoding therefore depend on the order of changes. The cap applies to primaries;
+    other replicas follow the ring.
     """
 
     __slots__ = ("_partitions", "_load_factor", "_vnodes", "_points")
@@ -67,32 +69,34 @@ class BoundedLoad(PlacementBase[BoundedView]):
         if factor < 1.0:
             raise InvalidCount(f"load_factor = {load_factor}: below 1.0 the nodes can't hold all partitions; try 1.25")
         self._load_factor = factor
-        # The points on the ring of the nodes of the last change, ascending. Copies share it: replaced, never changed.
+        # Each node's sorted ring positions as of the last change. Shared by copies, so replaced and never mutated.
         self._points: dict[str, list[int]] = {}
         super().__init__(nodes, hash_function)
 
     @property
     def partition_count(self) -> int:
+        """The number of partitions."""
         return self._partitions
 
     @property
     def load_factor(self) -> float:
+        """The ratio of a node's cap to its fair share, before rounding up."""
         return self._load_factor
 
     def partition_of(self, key: Key) -> int:
-        """The key's partition in [0, partition_count); it never changes. Raises InvalidKey."""
+        """Return the key's partition in [0, partition_count), regardless of membership. Raises InvalidKey."""
         return self.key_position(key) * self._partitions >> POSITION_BITS
 
     def partition_owner(self, partition: int) -> str:
-        """Raises EmptyPlacement, InvalidCount."""
+        """Return the primary node of a partition. Raises EmptyPlacement or InvalidCount."""
         return self._view().owners[checked_count("partition", partition, 0, self._partitions - 1)]
 
     def load(self) -> dict[str, int]:
-        """The number of partitions on each node."""
+        """Return the number of partitions on each node."""
         return _loads(self._snapshot.nodes, self._snapshot.history)
 
     def caps(self) -> dict[str, int]:
-        """The most partitions that each node may hold."""
+        """Return the maximum number of partitions for each node."""
         return self._caps(self._snapshot.nodes)
 
     def _caps(self, nodes: Mapping[str, Node]) -> dict[str, int]:
@@ -135,7 +139,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
 
     # --- history: the assignment ----------------------------------------------------------------------------------
 
-    def _history_of_none(self) -> tuple[str, ...]:
+    def _empty_history(self) -> tuple[str, ...]:
         return ()
 
     def _history_added(self, nodes: dict[str, Node], history: tuple[str, ...], added: Sequence[Node]) -> Any:
@@ -144,7 +148,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
     def _history_removed(self, nodes: dict[str, Node], history: tuple[str, ...], removed: Node) -> Any:
         return self._reassigned(nodes, history, set())
 
-    def _history_reweighed(self, nodes: dict[str, Node], history: tuple[str, ...]) -> Any:
+    def _history_reweighted(self, nodes: dict[str, Node], history: tuple[str, ...]) -> Any:
         return self._reassigned(nodes, history, set())
 
     def _history_to_list(self, history: tuple[str, ...]) -> list[Any]:
@@ -161,10 +165,10 @@ class BoundedLoad(PlacementBase[BoundedView]):
         return tuple(owners)
 
     def _reassigned(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
-        """The assignment over `nodes` that differs least from `old`; what the ring gives to `added` goes there.
+        """Return the assignment to `nodes` that is closest to `old`, giving the `added` nodes their share of the ring.
 
-        A change costs about as much as it moves: the ring's order of all nodes is only made for partitions that may
-        need another node.
+        The full preference list is only computed for partitions that may move, so the cost is roughly proportional to
+        the movement.
         """
         if not nodes:
             return ()
@@ -175,7 +179,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
         loads = _loads(nodes, owners)
 
         def nearest(partition: int, ids: Iterable[str]) -> list[str]:
-            """The nodes in the order in which the ring prefers them for the partition."""
+            """Return the nodes in the ring's order of preference for the partition."""
             position = positions[partition]
             return [id for _, id in sorted((_distance(points[id], position), id) for id in ids)]
 
@@ -193,7 +197,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
             if owner := owners[partition]:
                 order = nearest(partition, {*added, owner})
                 place(partition, order[: order.index(owner)])
-        # Nodes above a cap give up what they hold against most of the ring's preference.
+        # Nodes above their cap shed the partitions for which the ring ranks them lowest.
         for id in sorted(loads):
             if (excess := loads[id] - caps[id]) > 0:
                 orders = {each: nearest(each, nodes) for each, owner in enumerate(owners) if owner == id}
@@ -206,7 +210,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
         return tuple(owners)
 
     def _points_of(self, nodes: Mapping[str, Node]) -> dict[str, list[int]]:
-        """Each node's points on the ring, ascending."""
+        """Return each node's sorted ring positions."""
         known = self._points
         found = {}
         for id, node in nodes.items():
@@ -241,6 +245,6 @@ def _loads(nodes: Mapping[str, Node], owners: Iterable[str]) -> dict[str, int]:
 
 
 def _distance(points: list[int], position: int) -> int:
-    """How far after `position` the next of some ascending points lies on the circle."""
+    """Return the clockwise distance from `position` to the next of the sorted `points`."""
     index = bisect_left(points, position)
     return points[index] - position if index < len(points) else points[0] + POSITION_COUNT - position

@@ -1,4 +1,4 @@
-"""Check numbers that callers give: the error names the number, what it is, and what would do."""
+"""Validation of numeric arguments. Errors state the argument, its value and the valid range."""
 
 from math import isfinite
 
@@ -9,7 +9,7 @@ U64_COUNT = 1 << 64
 
 
 def checked_count(what: str, value: object, least: int, most: int) -> int:
-    """`value`, if it is a whole number in [least, most]. Raises InvalidCount."""
+    """Return `value` as an integer in [least, most], or raise InvalidCount."""
     number = whole_number(value)
     if number is None or not least <= number <= most:
         raise InvalidCount(f"{what} = {value!r}: give a whole number from {least:,} to {most:,}")
@@ -17,7 +17,7 @@ def checked_count(what: str, value: object, least: int, most: int) -> int:
 
 
 def checked_u64(what: str, value: object) -> int:
-    """`value`, if it fits 64 bits without a sign. Raises InvalidCount."""
+    """Return `value` as an unsigned 64-bit integer, or raise InvalidCount."""
     number = whole_number(value)
     if number is None or not 0 <= number < U64_COUNT:
         raise InvalidCount(f"{what} = {value!r}: give an unsigned 64-bit number, in [0, 2**64)")
@@ -25,6 +25,6 @@ def checked_u64(what: str, value: object) -> int:
 
 
 def finite_number(value: object) -> float | None:
-    """`value` as a float, if it is a finite number."""
+    """Return `value` as a float, or None if it is not a finite number."""
     number = real_number(value)
     return number if number is not None and isfinite(number) else None

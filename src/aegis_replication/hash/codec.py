@@ -1,4 +1,4 @@
-"""How does a placement look as bytes? The same on every host for equal placements."""
+"""The canonical, platform-independent encoding of placements."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ VERSION = 1
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True):
-    """What the body holds. Every list has one canonical order, so that equal placements have equal bytes."""
+    """The body of an encoded placement. Lists are in canonical order, so equal placements have equal bytes."""
 
     algorithm: str
     hash_function: str
@@ -25,9 +25,10 @@ _envelope = Envelope(MAGIC, VERSION, "placement", Payload, CorruptPlacement)
 
 
 def encode(payload: Payload) -> bytes:
+    """Encode a payload in the placement envelope."""
     return _envelope.seal(payload)
 
 
 def decode(encoded: bytes) -> Payload:
-    """Raises CorruptPlacement, or IncompatibleVersion for bytes of a newer program."""
+    """Decode a payload. Raises CorruptPlacement, or IncompatibleVersion for another format version."""
     return _envelope.open(encoded)

@@ -1,4 +1,4 @@
-"""What stands around every encoded placement and partitioning? Magic, version, a canonical body, and a check sum."""
+"""The envelope of encoded placements and partitionings: magic, version, canonical body and checksum."""
 
 from typing import Generic, TypeVar
 
@@ -14,24 +14,25 @@ Body = TypeVar("Body", bound=msgspec.Struct)
 
 
 class Envelope(Generic[Body]):
-    """How bodies of one type are sealed, and opened again with one typed error for all that can be wrong with them."""
+    """A codec for one body type that reports all corruption with the exception class `corrupt`."""
 
     __slots__ = ("magic", "version", "noun", "corrupt", "_decoder")
 
     def __init__(self, magic: bytes, version: int, noun: str, body: type[Body], corrupt: type[AegisError]) -> None:
         self.magic = magic
         self.version = version
-        # What the bytes are, as messages call it: "an encoded <noun>".
+        # The name used in error messages: "an encoded <noun>".
         self.noun = noun
         self.corrupt = corrupt
         self._decoder = msgspec.msgpack.Decoder(body)
 
     def seal(self, body: Body) -> bytes:
+        """Encode a body with its header and checksum."""
         sealed = self.magic + bytes([self.version]) + _encoder.encode(body)
         return sealed + xxhash.xxh3_64_digest(sealed)
 
     def open(self, encoded: bytes) -> Body:
-        """Raises `corrupt`, or IncompatibleVersion for bytes of a newer program."""
+        """Verify and decode a body. Raises `corrupt`, or IncompatibleVersion for another format version."""
         given: object = encoded
         if not isinstance(given, bytes | bytearray | memoryview):
             raise self.corrupt(f"an encoded {self.noun} is bytes, not {type(given).__name__}")
@@ -42,8 +43,8 @@ class Envelope(Generic[Body]):
             )
         header_bytes = len(self.magic) + 1
         if len(encoded) < header_bytes + _CHECK_BYTES:
-            raise self.corrupt(f"an encoded {self.noun} ends after {len(encoded)} bytes: it was cut off")
-        # The version first: a later one may check itself in another way.
+            raise self.corrupt(f"an encoded {self.noun} is truncated after {len(encoded)} bytes")
+        # Check the version first: a later format may use another checksum.
         if (version := encoded[len(self.magic)]) != self.version:
             raise IncompatibleVersion(
                 f"these bytes are a {self.noun} of format version {version}, this program reads version "
@@ -51,7 +52,7 @@ class Envelope(Generic[Body]):
             )
         sealed, check = encoded[:-_CHECK_BYTES], encoded[-_CHECK_BYTES:]
         if xxhash.xxh3_64_digest(sealed) != check:
-            raise self.corrupt(f"these {len(encoded)} bytes of a {self.noun} were damaged: their check sum differs")
+            raise self.corrupt(f"these {len(encoded)} bytes of a {self.noun} are damaged: checksum mismatch")
         try:
             return self._decoder.decode(sealed[header_bytes:])
         except UNDECODABLE as error:

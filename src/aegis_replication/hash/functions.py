@@ -1,4 +1,4 @@
-"""Which function turns a key into a position? Named ones from libraries, the name travelling with the placement."""
+"""Named hash functions that map keys to positions. An encoded placement stores the function's name."""
 
 import binascii
 import hashlib
@@ -23,12 +23,12 @@ class HashFunction(msgspec.Struct, frozen=True):
 
     name: str
     digest: Callable[[bytes], int]
-    # The same number as eight bytes, the highest first: batches use it, if it is there.
+    # Optional: the same hash as eight big-endian bytes, which speeds up batch lookups.
     digest_bytes: Callable[[bytes], bytes] | None = None
 
 
 def hash_function(choice: str | HashFunction, known: Iterable[HashFunction] = ()) -> HashFunction:
-    """The function of that name, looked for in `known` first. Raises UnknownHashFunction."""
+    """Resolve a hash function or its name, searching `known` first. Raises UnknownHashFunction."""
     if isinstance(choice, HashFunction):
         return _checked(choice)
     for function in several("hash_functions", known):
@@ -42,7 +42,7 @@ def hash_function(choice: str | HashFunction, known: Iterable[HashFunction] = ()
 
 
 def _checked(function: HashFunction) -> HashFunction:
-    """The function, if one try gives what it must."""
+    """Validate a hash function on the empty input and return it."""
     given = whole_number(function.digest(b""))
     if given is None or not 0 <= given < POSITION_COUNT:
         raise UnknownHashFunction(f"hash function {function.name!r} gives {given!r}: it must give an int in [0, 2**64)")
@@ -52,12 +52,12 @@ def _checked(function: HashFunction) -> HashFunction:
 
 
 def mix(position: int, seed: int) -> int:
-    """A second position, independent of the first, for each seed in [0, 2**64)."""
+    """Rehash a position. Each seed in [0, 2**64) gives an independent result."""
     return _xxh3(position.to_bytes(8, "little"), seed)
 
 
 def key_bytes(key: Key) -> bytes:
-    """The bytes that are hashed: text as UTF-8. Raises InvalidKey for anything but text and bytes."""
+    """Return the bytes to hash, encoding str as UTF-8. Raises InvalidKey unless the key is text or bytes."""
     given: object = key
     if isinstance(given, str):
         try:
@@ -70,22 +70,22 @@ def key_bytes(key: Key) -> bytes:
 
 
 def listed_keys(keys: Iterable[Key]) -> list[Key]:
-    """The keys of a batch. Raises InvalidKey for a single one, which is none."""
+    """Return a batch of keys as a list. Raises InvalidKey if given a single key."""
     return list(several("keys", keys, InvalidKey))
 
 
 def map_keys(keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]:
-    """`function` of each key's bytes, at the speed of `map` where all are text, or all bytes. Raises InvalidKey."""
+    """Apply `function` to each key's bytes. Fastest if the keys are all str or all bytes. Raises InvalidKey."""
     try:
-        return list(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes are why it is tried
+        return list(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
     except (TypeError, UnicodeEncodeError):
         return list(map(function, _all_bytes(keys)))
 
 
 def join_keys(keys: list[Key], function: Callable[[bytes], bytes]) -> bytes:
-    """The same, all results one after the other."""
+    """Apply `function` to each key's bytes and concatenate the results."""
     try:
-        return b"".join(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes are why it is tried
+        return b"".join(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
     except (TypeError, UnicodeEncodeError):
         return b"".join(map(function, _all_bytes(keys)))
 
@@ -108,7 +108,7 @@ def _blake2b_64_bytes(key: bytes) -> bytes:
 
 
 def _crc32_mixed(key: bytes) -> int:
-    # CRC-32 alone is linear: similar keys land side by side. The mixer spreads its 32 bits over the whole circle.
+    # CRC-32 is linear, so similar keys cluster. Mixing spreads its 32 bits over the whole ring.
     return mix(binascii.crc32(key), 0)
 
 

@@ -30,10 +30,10 @@ _MASK = POSITION_COUNT - 1
 
 
 class JumpHash(PlacementBase[list[str]]):
-    """`JumpHash.hash(key, n)` gives a bucket in [0, n); `JumpHash(n)` is the same as an object, with named nodes.
+    """Jump consistent hash over named nodes. `JumpHash.hash(key, n)` computes a bucket without an instance.
 
-    Growing from n to n + 1 buckets moves 1 / (n + 1) of the keys, all of them to the new bucket. With numpy installed
-    the batch forms are some ten times faster and give the same answers.
+    Growing from n to n + 1 buckets moves 1 / (n + 1) of the keys, all to the new bucket. With NumPy, batch lookups are
+    about ten times faster and give the same results.
     """
 
     __slots__ = ()
@@ -47,33 +47,33 @@ class JumpHash(PlacementBase[list[str]]):
         nodes: Nodes = (),
         hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION,
     ) -> None:
-        """`buckets` nodes named "0", "1", ..., or these `nodes` in this order. Raises InvalidCount for none or less."""
+        """Create `buckets` nodes named "0", "1", ..., followed by `nodes`. Raises InvalidCount if `buckets` < 1."""
         if buckets is not None:
             nodes = (*map(str, range(checked_count("buckets", buckets, 1, BUCKETS_MAX))), *checked_nodes(nodes))
         super().__init__(nodes, hash_function)
 
     @staticmethod
     def hash(key: Key | int, n: int, *, hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION) -> int:
-        """The bucket of `key` among `n`; an int is taken as the 64-bit position itself. Raises InvalidCount."""
+        """Return the key's bucket in [0, n). An int key is used as the 64-bit position. Raises InvalidCount."""
         bucket_count = checked_count("n", n, 1, BUCKETS_MAX)
         if isinstance(key, int) or whole_number(key) is not None:
             return jump(checked_u64("key", key), bucket_count)
         return jump(named_hash_function(hash_function).digest(key_bytes(key)), bucket_count)
 
     def bucket(self, key: Key) -> int:
-        """The key's bucket in [0, node_count). Raises EmptyPlacement, InvalidKey."""
+        """Return the key's bucket in [0, node_count). Raises EmptyPlacement or InvalidKey."""
         return jump(self.key_position(key), len(self._view()))
 
     def bucket_u64(self, position: int) -> int:
-        """The bucket of an unsigned 64-bit number (the published algorithm). Raises EmptyPlacement, InvalidCount."""
+        """Return the bucket of an unsigned 64-bit integer, as published. Raises EmptyPlacement or InvalidCount."""
         return jump(checked_u64("position", position), len(self._view()))
 
     def bucket_many(self, keys: Iterable[Key]) -> list[int]:
-        """`[bucket(key) for key in keys]`, faster."""
+        """Return the bucket of each key. This is faster than repeated calls to `bucket`."""
         return self._buckets(listed_keys(keys), len(self._view()))
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
-        """`[get_node(key) for key in keys]`, all from one state, faster."""
+        """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         names = self._view()
         return list(map(names.__getitem__, self._buckets(listed_keys(keys), len(names))))
 
@@ -95,11 +95,11 @@ class JumpHash(PlacementBase[list[str]]):
             yield view[bucket]
 
     def _steps(self, view: list[str], position: int) -> Iterator[str]:
-        trail = [str(bucket) for bucket in _trail(position, len(view))]
+        trail = [str(bucket) for bucket in _visited_buckets(position, len(view))]
         yield f"with {len(view)} buckets it has jumped {' -> '.join(trail)}"
 
     def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
-        return nodes.values()  # their order is the placement
+        return nodes.values()  # the placement depends on their order
 
     def _history_removed(self, nodes: dict[str, Node], history: Any, removed: Node) -> Any:
         newest = next(reversed(self._snapshot.nodes))
@@ -112,7 +112,7 @@ class JumpHash(PlacementBase[list[str]]):
 
 
 def jump(position: int, bucket_count: int) -> int:
-    """The published loop, on floats exactly as there: it jumps from bucket to bucket until beyond the last."""
+    """Return the bucket of a position, using exactly the floating-point operations of the published algorithm."""
     bucket, candidate = -1, 0
     while candidate < bucket_count:
         bucket = candidate
@@ -121,8 +121,8 @@ def jump(position: int, bucket_count: int) -> int:
     return bucket
 
 
-def _trail(position: int, bucket_count: int) -> Iterator[int]:
-    """Every bucket that `jump` passes through, the last one being its answer."""
+def _visited_buckets(position: int, bucket_count: int) -> Iterator[int]:
+    """Yield every bucket that `jump` visits, ending with its result."""
     candidate = 0
     while candidate < bucket_count:
         yield candidate
@@ -131,15 +131,15 @@ def _trail(position: int, bucket_count: int) -> Iterator[int]:
 
 
 def distinct_buckets(lookup: Callable[[int], int], position: int, fallback: Iterable[int]) -> Iterator[int]:
-    """Each bucket once: the position's own, then those of positions derived from it, as a backup order.
+    """Yield every bucket once in failover order: the position's own, then those of rehashed positions.
 
-    A derived lookup changes no more than a first one when nodes change, so replicas move as little as primaries.
+    Each of these lookups is consistent, so a membership change moves replicas as little as primaries.
     """
     every = list(fallback)
     bucket = lookup(position)
     seen = {bucket}
     yield bucket
-    # The last few of many buckets would need many draws: they follow in order instead.
+    # Finding the last few buckets would take many rehashes, so they follow in order instead.
     for seed in range(1, 4 * len(every) + 32):
         if len(seen) == len(every):
             return

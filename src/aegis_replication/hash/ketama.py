@@ -1,4 +1,4 @@
-"""Ketama, as libketama and memcached's clients place keys: MD5, 32-bit points, 160 of them for an average server."""
+"""The ring of libketama and memcached clients: MD5, 32-bit positions and 160 virtual nodes per average server."""
 
 import hashlib
 import struct
@@ -18,10 +18,10 @@ _FLOAT32 = struct.Struct("<f")
 
 
 class KetamaRing(PointRing):
-    """A ring that agrees, point by point, with libketama; for sharing memcached servers with other clients.
+    """A ring that is compatible with libketama, for sharing memcached servers with other clients.
 
-    A node's number of points depends on the weights of all, so that unequal weights move a little more than the
-    minimum when nodes come and go. Its hash is MD5, which is no protection against chosen keys.
+    A node's number of virtual nodes depends on all weights. With unequal weights, a membership change therefore moves
+    slightly more keys than the minimum. The hash is MD5, which doesn't protect against adversarial keys.
     """
 
     __slots__ = ()

@@ -1,4 +1,4 @@
-"""Maglev hashing (Eisenbud et al., NSDI 2016, §3.4): nodes fill a table in turn, a lookup is one index."""
+"""Maglev hashing (Eisenbud et al., NSDI 2016, §3.4): nodes take turns filling a lookup table."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from sys import getsizeof
@@ -26,6 +26,8 @@ _OFFSET_SEED, _SKIP_SEED = 1, 2
 
 
 class MaglevTable:
+    """The lookup table of a MaglevHash placement."""
+
     __slots__ = ("slots", "node_count")
 
     def __init__(self, slots: list[str], node_count: int) -> None:
@@ -35,10 +37,10 @@ class MaglevTable:
 
 
 class MaglevHash(PlacementBase[MaglevTable]):
-    """The fastest lookup and a very even share, for a few more moved keys than the minimum when nodes change.
+    """A well-balanced placement with single-index lookups. A change moves slightly more keys than the minimum.
 
-    `table_size` is a prime of at least 100 slots per node; another size is another placement, so choose it for the
-    number of nodes that you will have.
+    `table_size` must be a prime with at least 100 slots per node. Changing it remaps the keys, so choose it for the
+    largest expected number of nodes.
     """
 
     __slots__ = ("_table_size",)
@@ -63,15 +65,16 @@ class MaglevHash(PlacementBase[MaglevTable]):
 
     @property
     def table_size(self) -> int:
+        """The number of slots in the lookup table."""
         return self._table_size
 
     def get_node(self, key: Key) -> str:
-        """The key's primary. Raises EmptyPlacement, InvalidKey."""
+        """Return the id of the key's primary node. Raises EmptyPlacement or InvalidKey."""
         view = self._snapshot.view or self._view()
         return view.slots[self._digest(key_bytes(key)) * self._table_size >> POSITION_BITS]
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
-        """`[get_node(key) for key in keys]`, all from one state, faster."""
+        """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         table, size = self._view().slots, self._table_size
         return [table[position * size >> POSITION_BITS] for position in map_keys(listed_keys(keys), self._digest)]
 
@@ -126,7 +129,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
 
 
 def _fill(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
-    """Nodes take turns, each takes the next slot of its own permutation that is still free, until none is."""
+    """Return the lookup table. Nodes take turns claiming the next free slot of their own permutation."""
     table = [""] * size
     cursors = [mix(seed, _OFFSET_SEED) % size for seed in seeds]
     skips = [mix(seed, _SKIP_SEED) % (size - 1) + 1 for seed in seeds]
@@ -152,7 +155,7 @@ def _fill(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
 
 
 def _divisor(number: int) -> int | None:
-    """The least divisor above 1 of a number that is not prime."""
+    """Return the smallest divisor above 1, or None if the number is prime."""
     candidate = 2
     while candidate * candidate <= number:
         if number % candidate == 0:

@@ -1,4 +1,4 @@
-"""What do all placements promise, and which values do they speak in?"""
+"""The `Placement` protocol and its argument and result types."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol, Self, TypeAlias
@@ -14,7 +14,7 @@ NODE_ID_BYTES_MAX = 255
 
 
 class Node(msgspec.Struct, frozen=True):
-    """A place where data can live. A weight of 2 asks for twice the share of a weight of 1."""
+    """A node that stores keys. Its target share of the keys is proportional to `weight`."""
 
     id: str
     weight: float = 1.0
@@ -22,11 +22,11 @@ class Node(msgspec.Struct, frozen=True):
 
 
 Nodes: TypeAlias = Iterable[str | Node] | Mapping[str, float]
-"""What placements are made of: names, `Node`s, or a mapping of names to weights."""
+"""The nodes of a placement: ids, `Node` objects, or a mapping of ids to weights."""
 
 
 class Unmet(msgspec.Struct, frozen=True, gc=False):
-    """A wish of `get_nodes` that the nodes at hand can't fulfil: `wanted` distinct values of `label`, `found` exist."""
+    """An unsatisfied constraint of `get_nodes`: only `found` of the `wanted` distinct values of `label` were chosen."""
 
     label: str
     wanted: int
@@ -37,7 +37,7 @@ class Unmet(msgspec.Struct, frozen=True, gc=False):
 
 
 class Replicas(list[str]):
-    """Distinct nodes for one key, the primary first; `unmet` says which wishes they don't fulfil (empty: none)."""
+    """The distinct nodes for a key, primary first. `unmet` lists the unsatisfied constraints."""
 
     __slots__ = ("unmet",)
 
@@ -47,6 +47,7 @@ class Replicas(list[str]):
 
     @property
     def primary(self) -> str:
+        """The id of the first node."""
         return self[0]
 
 
@@ -67,17 +68,18 @@ class Move(msgspec.Struct, frozen=True, gc=False):
 
 
 class MovementPlan(msgspec.Struct, frozen=True, gc=False):
-    """What must be copied to get from one placement to another, the largest move first."""
+    """The moves that turn one placement into another, largest first."""
 
     moves: tuple[Move, ...]
-    # The least that any algorithm would have to move, given both sets of weights.
+    # The minimum fraction that any algorithm must move, given both sets of weights.
     ideal_fraction: float
-    # Computed from the placements' boundaries; if not, estimated from `sample_count` positions.
+    # True if computed from the placements' boundaries, false if estimated from `sample_count` positions.
     exact: bool
     sample_count: int
 
     @property
     def moved_fraction(self) -> float:
+        """The fraction of all stored replicas that must be copied."""
         return sum(move.fraction for move in self.moves)
 
     @property
@@ -92,7 +94,7 @@ class MovementPlan(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeShare(msgspec.Struct, frozen=True, gc=False):
-    """The part of the key space whose primary is `node`, beside the part that its weight asks for."""
+    """The share of the key space whose primary is `node`, and the share expected from its weight."""
 
     node: str
     share: float
@@ -100,11 +102,12 @@ class NodeShare(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ratio(self) -> float:
+        """The actual share divided by the expected share."""
         return self.share / self.expected
 
 
 class PlacementStats(msgspec.Struct, frozen=True, gc=False):
-    """How even a placement is: ratios are share over expected share, so 1.0 is perfect for every weight."""
+    """Balance statistics. Ratios are actual share over expected share, so 1.0 is ideal for every weight."""
 
     algorithm: str
     node_count: int
@@ -118,14 +121,14 @@ class PlacementStats(msgspec.Struct, frozen=True, gc=False):
 
 
 class Explanation(msgspec.Struct, frozen=True, gc=False):
-    """Why a key is where it is, step by step. `str()` of it is meant for people."""
+    """The steps that map a key to its node. `str()` formats them for display."""
 
     key: str
     algorithm: str
     hash_function: str
     position: int
     node: str
-    then: tuple[str, ...]  # who takes over, in this order, when the nodes before are gone
+    then: tuple[str, ...]  # the next nodes in failover order
     steps: tuple[str, ...]
 
     def __str__(self) -> str:
@@ -133,70 +136,88 @@ class Explanation(msgspec.Struct, frozen=True, gc=False):
 
 
 class Placement(Protocol):
-    """Which node holds a key? Equal on every host, whatever the process, platform or order of additions.
+    """A mapping from keys to nodes that is the same in every process and on every platform.
 
-    Every lookup works on one complete state: a reader in another thread sees a change wholly or not at all.
+    Only JumpHash, AnchorHash and BoundedLoad depend on the order of changes. Each lookup uses one snapshot, so changes
+    are atomic for readers in other threads.
     """
 
     @property
-    def algorithm(self) -> str: ...
+    def algorithm(self) -> str:
+        """The name of the algorithm."""
 
     @property
-    def hash_function(self) -> str: ...
+    def hash_function(self) -> str:
+        """The name of the hash function."""
 
     @property
     def position_bits(self) -> int:
-        """Positions are in [0, 2**position_bits)."""
+        """The width of a position: positions are in [0, 2**position_bits)."""
 
     @property
-    def nodes(self) -> tuple[Node, ...]: ...
+    def nodes(self) -> tuple[Node, ...]:
+        """The nodes, in order of addition."""
 
     def add_node(self, id: str, *, weight: float = 1.0, labels: Mapping[str, str] | None = None) -> None:
-        """Raises DuplicateNode, InvalidNode, InvalidWeight, or NotSupported for a weight that it can't honour."""
+        """Add a node, which takes a share of the keys from the others.
+
+        Raises DuplicateNode, InvalidNode, InvalidWeight, or NotSupported if the algorithm can't apply the weight.
+        """
 
     def remove_node(self, id: str) -> None:
-        """Raises UnknownNode, or NotSupported where the algorithm can only remove the newest."""
+        """Remove a node and reassign its keys.
 
-    def set_weight(self, id: str, weight: float) -> None: ...
+        Raises UnknownNode, or NotSupported if the algorithm can only remove its newest node.
+        """
+
+    def set_weight(self, id: str, weight: float) -> None:
+        """Change the weight of a node. Raises UnknownNode, InvalidWeight or NotSupported."""
 
     def get_node(self, key: Key) -> str:
-        """The key's primary. Raises EmptyPlacement, InvalidKey."""
+        """Return the id of the key's primary node. Raises EmptyPlacement or InvalidKey."""
 
     def get_nodes(self, key: Key, n: int, spread: Sequence[str] = (), *, strict: bool = False) -> Replicas:
-        """Up to `n` distinct nodes, primary first, over as many values of each `spread` label as there are."""
+        """Return up to `n` distinct nodes, primary first, covering as many values of each `spread` label as possible.
+
+        Unsatisfied constraints are listed in the result's `unmet`. If `strict` is true, they raise SpreadNotMet
+        instead.
+        """
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
-        """`[get_node(key) for key in keys]`, faster. Raises EmptyPlacement, InvalidKey."""
+        """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
 
     def key_position(self, key: Key) -> int:
-        """The key's position. Raises InvalidKey."""
+        """Return the key's position in [0, 2**position_bits). Raises InvalidKey."""
 
     def node_at(self, position: int) -> str:
-        """The primary of a key with this position."""
+        """Return the primary node of a position."""
 
-    def nodes_at(self, position: int, n: int, spread: Sequence[str] = ()) -> Replicas: ...
+    def nodes_at(self, position: int, n: int, spread: Sequence[str] = ()) -> Replicas:
+        """Return up to `n` distinct nodes for a position, as `get_nodes` does for a key."""
 
     def cuts(self) -> list[int] | None:
-        """Ascending positions, each the last one before the primary may change; None: only sampling tells."""
+        """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
 
     def diff(
         self, other: "Placement", *, replicas: int = 1, spread: Sequence[str] = (), sample_count: int = 16_384
     ) -> MovementPlan:
-        """What to copy to get from this placement to `other`."""
+        """Return the data movement needed to replace this placement with `other`."""
 
-    def stats(self, *, sample_count: int = 16_384) -> PlacementStats: ...
+    def stats(self, *, sample_count: int = 16_384) -> PlacementStats:
+        """Return balance statistics, exact or estimated from `sample_count` positions."""
 
-    def explain(self, key: Key) -> Explanation: ...
+    def explain(self, key: Key) -> Explanation:
+        """Return the steps that map a key to its node."""
 
     def copy(self) -> Self:
-        """An independent placement in the same state."""
+        """Return an independent copy."""
 
     def to_bytes(self) -> bytes:
-        """Versioned bytes, equal for equal placements on every host."""
+        """Return a versioned encoding that is identical for equal placements on every host."""
 
 
 def checked_node(id: str, weight: float = 1.0, labels: Mapping[str, str] | None = None) -> Node:
-    """A node whose name, weight and labels are usable. Raises InvalidNode, InvalidWeight."""
+    """Return a validated Node. Raises InvalidNode or InvalidWeight."""
     _check_text("node id", id)
     if not isinstance(labels, Mapping | None):
         raise InvalidNode(f"labels {labels!r} of node {id!r}: give a dict, such as {{'zone': 'a'}}")
@@ -211,7 +232,7 @@ def checked_node(id: str, weight: float = 1.0, labels: Mapping[str, str] | None 
 
 
 def checked_nodes(nodes: Nodes) -> list[Node]:
-    """The nodes that are meant, in their order; those of a set, which has none, by name.
+    """Return validated nodes in the given order. A set is sorted first.
 
     Raises InvalidNode, InvalidWeight.
     """

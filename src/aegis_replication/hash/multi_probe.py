@@ -24,10 +24,10 @@ class Points:
 
 
 class MultiProbeHash(PlacementBase[Points]):
-    """A ring in the least memory: the probe of a key that is nearest before a point decides.
+    """A ring with minimal memory use. A key is hashed `probes` times, and the probe closest before a node wins.
 
-    With 21 probes no node has more than 1.05 times its share, on average over placements. Only the peak is bounded: the
-    least loaded of a hundred nodes may have a tenth of its share. Choose HashRing unless memory is what counts.
+    With 21 probes the expected peak-to-mean load ratio is 1.05. Only the peak is bounded: the least loaded of a hundred
+    nodes may have a tenth of its share. Prefer HashRing unless memory is the main constraint.
     """
 
     __slots__ = ("_probes",)
@@ -46,6 +46,7 @@ class MultiProbeHash(PlacementBase[Points]):
 
     @property
     def probes(self) -> int:
+        """The number of probes per lookup."""
         return self._probes
 
     def _build(self, snapshot: Snapshot[Points]) -> Points:
@@ -61,7 +62,7 @@ class MultiProbeHash(PlacementBase[Points]):
         yield from view.owners[:first]
 
     def _best(self, view: Points, position: int) -> tuple[int, int]:
-        """Index of the point nearest after a probe, and the distance to it; of equal ones the first probe's."""
+        """Return the index and distance of the point closest after any probe. The first probe wins a tie."""
         points = view.points
         best_index, best_distance = 0, POSITION_COUNT
         for seed in range(self._probes):

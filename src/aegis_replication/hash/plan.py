@@ -1,4 +1,4 @@
-"""What must be copied between two placements, and how even is one? Both walk the key space, exactly or by sample."""
+"""Movement plans and balance statistics, computed exactly or by sampling the key space."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -18,17 +18,17 @@ from aegis_replication.hash.model import (
 REPLICAS_MAX = 1_000
 SAMPLE_COUNT_MIN = 64
 SAMPLE_COUNT_MAX = 1 << 24
-# Samples are spread by a seed of their own, so that they aren't the positions of anybody's keys.
+# A dedicated seed keeps the samples independent of the positions of real keys.
 _SAMPLE_SEED = 0x5A4D504C
 
 
 class Region:
-    """A part of the key space in which both placements answer alike everywhere, or a sample of it."""
+    """A range of the key space on which each of two placements is constant, or a single sample."""
 
     __slots__ = ("before", "after", "start", "end", "fraction")
 
     def __init__(self, before: int, after: int, start: int, end: int, fraction: float) -> None:
-        # The position to ask each placement for: the same one, unless they hash with different functions.
+        # The position to look up in each placement. They differ only if the hash functions do.
         self.before, self.after = before, after
         # Positions [start, end), empty for a sample.
         self.start, self.end = start, end
@@ -38,6 +38,7 @@ class Region:
 def movement_plan(
     before: Placement, after: Placement, *, replicas: int, spread: Sequence[str], sample_count: int
 ) -> MovementPlan:
+    """Compute the result of `Placement.diff`."""
     replicas = checked_count("replicas", replicas, 1, REPLICAS_MAX)
     regions, exact = _regions(before, after, sample_count)
     sums: dict[tuple[str, str], float] = {}
@@ -63,6 +64,7 @@ def movement_plan(
 
 
 def placement_stats(placement: Placement, table_bytes: int, *, sample_count: int) -> PlacementStats:
+    """Compute the result of `Placement.stats`."""
     regions, exact = _regions(placement, placement, sample_count)
     held = {node.id: 0.0 for node in placement.nodes}
     region_count = 0
@@ -86,7 +88,7 @@ def placement_stats(placement: Placement, table_bytes: int, *, sample_count: int
 
 
 def _copies(old: Sequence[str], new: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Source and target of each replica that is new: from one that gives it up, if any, else from the old primary."""
+    """Yield (source, target) for each new replica. The source is a departing replica if any, else the old primary."""
     leaving = [id for id in old if id not in new]
     joining = [id for id in new if id not in old]
     for index, target in enumerate(joining):
@@ -94,14 +96,14 @@ def _copies(old: Sequence[str], new: Sequence[str]) -> Iterator[tuple[str, str]]
 
 
 def _regions(before: Placement, after: Placement, sample_count: int) -> tuple[Iterator[Region], bool]:
-    """All regions, and whether they cover the key space exactly."""
+    """Return the regions and whether they cover the key space exactly."""
     same_positions = before.hash_function == after.hash_function
     if same_positions and (cuts := before.cuts()) is not None:
         other_cuts = cuts if after is before else after.cuts()
         if other_cuts is not None:
             return _exact(sorted({*cuts, *other_cuts}), before.position_bits), True
     sample_count = checked_count("sample_count", sample_count, SAMPLE_COUNT_MIN, SAMPLE_COUNT_MAX)
-    # Both empty-handed cases raise here, before a generator hides them.
+    # Raise EmptyPlacement now instead of when the generator runs.
     before.cuts(), after.cuts()
     return (_sampled(sample_count) if same_positions else _sampled_keys(before, after, sample_count)), False
 
@@ -136,13 +138,13 @@ def _extend(ranges: list[PositionRange], region: Region) -> None:
 
 
 def _ideal_fraction(before: Sequence[Node], after: Sequence[Node], replicas: int) -> float:
-    """What the nodes that gain must receive at least, as a part of all replicas."""
-    old, new = _held(before, replicas), _held(after, replicas)
+    """Return the minimum fraction of all replicas that must move."""
+    old, new = _ideal_shares(before, replicas), _ideal_shares(after, replicas)
     return sum(max(0.0, part - old.get(id, 0.0)) for id, part in new.items()) / replicas
 
 
-def _held(nodes: Sequence[Node], replicas: int) -> dict[str, float]:
-    """Which part of all keys each node has: by its weight, but none of them twice."""
+def _ideal_shares(nodes: Sequence[Node], replicas: int) -> dict[str, float]:
+    """Return each node's ideal fraction of the keys: proportional to its weight, and at most 1."""
     weights = {node.id: node.weight for node in nodes}
     left, held = min(replicas, len(nodes)), dict[str, float]()
     while weights:

@@ -1,4 +1,4 @@
-"""Which algorithm do these bytes, or this name, stand for?"""
+"""The registry of placement algorithms, by the name used in their encoding."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -32,7 +32,7 @@ ALGORITHMS: dict[str, type[PlacementBase[Any]]] = {
 
 
 def placement_from_bytes(encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> PlacementBase[Any]:
-    """The placement, of whichever algorithm, that `to_bytes` encoded; pass functions that this package doesn't bring.
+    """Decode a placement of any algorithm. Pass any custom hash function in `hash_functions`.
 
     Raises CorruptPlacement, IncompatibleVersion, UnknownHashFunction.
     """

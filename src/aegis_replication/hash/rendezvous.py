@@ -1,4 +1,4 @@
-"""Rendezvous hashing (Thaler and Ravishankar 1998): every node bids for a key, the highest bid has it."""
+"""Rendezvous hashing (Thaler and Ravishankar 1998): a key belongs to the node with the highest score for it."""
 
 from collections.abc import Iterator
 from heapq import nlargest
@@ -13,22 +13,22 @@ _LN_2 = 0.6931471805599453
 
 
 class Bidders:
-    """The nodes by name, with what their bids are made from."""
+    """The node ids, with the seeds and weights that determine their scores."""
 
     __slots__ = ("ids", "seeds", "weights")
 
     def __init__(self, ids: list[str], seeds: list[int], weights: list[float] | None) -> None:
-        # Equal length, sorted by id: of two equal bids the lesser name wins.
+        # Parallel lists sorted by id, so the smaller id wins a tie.
         self.ids, self.seeds = ids, seeds
-        # None if all are equal: then the plain hash is the bid.
+        # None if all weights are equal, in which case the score is the hash itself.
         self.weights = weights
 
 
 class RendezvousHash(PlacementBase[Bidders]):
-    """The most even and least moving placement with exact weights; each lookup costs one hash per node.
+    """A placement with optimal balance, minimal movement and exact weights. A lookup costs one hash per node.
 
-    With weights the bid is -weight / ln(hash) (Schindelhauer and Schomaker 2005), so that a node's share is its part of
-    all weight, and changing one weight moves only keys to or from that node.
+    The weighted score is -weight / ln(hash) (Schindelhauer and Schomaker 2005). Shares are thus proportional to
+    weights, and changing a weight only moves keys to or from that node.
     """
 
     __slots__ = ()
@@ -46,26 +46,26 @@ class RendezvousHash(PlacementBase[Bidders]):
         return Bidders([node.id for node in nodes], seeds, weights if len(set(weights)) > 1 else None)
 
     def _node_at(self, view: Bidders, position: int) -> str:
-        bids = _bids(view, position)
-        return view.ids[bids.index(max(bids))]
+        scores = _scores(view, position)
+        return view.ids[scores.index(max(scores))]
 
     def _order_at(self, view: Bidders, position: int) -> Iterator[str]:
-        bids = _bids(view, position)
-        # Stable: equal bids stay in the order of names.
-        for index in sorted(range(len(bids)), key=bids.__getitem__, reverse=True):
+        scores = _scores(view, position)
+        # The sort is stable, so ties stay in order of id.
+        for index in sorted(range(len(scores)), key=scores.__getitem__, reverse=True):
             yield view.ids[index]
 
     def _steps(self, view: Bidders, position: int) -> Iterator[str]:
-        bids = _bids(view, position)
-        best = nlargest(_EXPLAINED, zip(bids, view.ids), key=lambda bid: bid[0])
+        scores = _scores(view, position)
+        best = nlargest(_EXPLAINED, zip(scores, view.ids), key=lambda score: score[0])
         what = "hashes with this position" if view.weights is None else "-weight / ln(hash)"
-        yield f"highest bids ({what}): " + ", ".join(f"{id} {bid:.6g}" for bid, id in best)
+        yield f"highest bids ({what}): " + ", ".join(f"{id} {score:.6g}" for score, id in best)
 
     def _table_bytes(self, view: Bidders) -> int:
         return 48 * len(view.ids)
 
 
-def _bids(view: Bidders, position: int) -> list[float]:
+def _scores(view: Bidders, position: int) -> list[float]:
     hashes: list[float] = [mix(position, seed) for seed in view.seeds]
     if view.weights is None:
         return hashes
@@ -73,7 +73,7 @@ def _bids(view: Bidders, position: int) -> list[float]:
 
 
 def _minus_ln(fraction: float) -> float:
-    """-ln(fraction) for a fraction in (0, 1), to about ten digits, with the same bits on every platform.
+    """Return -ln(fraction) for a fraction in (0, 1), to about ten digits and identically on every platform.
 
     The C library's log differs in its last bit between platforms, which would let two hosts disagree about a key.
     This uses only operations that IEEE 754 defines exactly: ln(m) = 2 artanh((m - 1) / (m + 1)).
@@ -87,5 +87,5 @@ def _minus_ln(fraction: float) -> float:
     series = 1 / 11
     for divisor in (9.0, 7.0, 5.0, 3.0, 1.0):
         series = series * square + 1 / divisor
-    # At a fraction that rounds to 1 the sum is 0: the smallest bid's divisor stands in, so that nothing divides by 0.
+    # A fraction that rounds to 1 gives 0. Clamp the result, because the caller divides by it.
     return max(-(exponent * _LN_2 + 2.0 * z * series), 2.0**-65)

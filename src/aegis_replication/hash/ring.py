@@ -24,11 +24,11 @@ from aegis_replication.hash.model import Node, Nodes
 
 VNODES_DEFAULT = 150
 VNODES_MAX = 65_536
-# Slots per point: at 16, some five lookups in a hundred meet a slot with a boundary in it and need the bisection. More
-# slots save bisections, but then the table leaves the processor's cache.
+# At 16 slots per point, about 5% of lookups hit a slot with a boundary and need a binary search. A larger table would
+# need fewer searches but no longer fit the CPU cache.
 _SLOTS_PER_POINT = 16
 _SLOT_BITS_MAX = 22
-# Stands in slots that hold more than one owner. Not None: comparing texts is cheaper, and node ids are never empty.
+# Marks a slot with several owners. Node ids are never empty, and comparing strings is cheaper than using None.
 _MIXED = ""
 
 
@@ -54,9 +54,9 @@ class RingView:
         before: "RingView | None" = None,
         changed: Iterable[int] = (),
     ) -> None:
-        """With the view `before` a change, and the positions where points `changed`, the table is made faster."""
-        # Equal length, ordered by (position, node): of two nodes with one position the lesser name owns it, the other
-        # steps in when that one leaves.
+        """Build the view, incrementally if given the previous view `before` and the `changed` positions."""
+        # Parallel lists sorted by (position, node). On a collision, the smaller id owns the position until it is
+        # removed.
         self.points, self.owners = points, owners
         self.node_count = len(set(owners))
         slot_bits = min(_SLOT_BITS_MAX, position_bits, (len(points) * _SLOTS_PER_POINT).bit_length())
@@ -67,16 +67,17 @@ class RingView:
         else:
             self.table = before.table[:]
             _renew_slots(self.table, points, owners, self.shift, changed)
-        # All that a lookup needs, in one load.
+        # Everything a lookup needs, in one attribute access.
         self.fast = self.table, self.shift, digest, self.locate
         self._arrays: RingArrays | None = None
 
     def locate(self, position: int) -> str:
+        """Return the owner of a position by binary search."""
         index = bisect_left(self.points, position)
         return self.owners[index if index < len(self.points) else 0]
 
     def locate_batch(self, keys: list[Key], digest_bytes: Callable[[bytes], bytes]) -> list[str]:
-        """`locate` for every key, by numpy."""
+        """Return the owner of each key, using NumPy."""
         arrays = self._arrays
         if arrays is None:
             arrays = self._arrays = RingArrays(self.points, self.owners, self.table, self.shift)
@@ -86,7 +87,7 @@ class RingView:
         return nodes
 
     def walk(self, position: int) -> Iterator[str]:
-        """The distinct owners from `position` on, clockwise."""
+        """Yield the distinct owners clockwise from `position`."""
         first = bisect_left(self.points, position)
         seen: set[str] = set()
         for part in (range(first, len(self.owners)), range(first)):
@@ -99,16 +100,17 @@ class RingView:
                         return
 
     def table_bytes(self) -> int:
+        """Return the approximate memory use of the tables."""
         return getsizeof(self.points) + getsizeof(self.owners) + getsizeof(self.table) + 32 * len(self.points)
 
 
 class PointRing(PlacementBase[RingView]):
-    """What HashRing and KetamaRing share; they differ in where the points lie."""
+    """The base class of HashRing and KetamaRing, which differ in the positions of their virtual nodes."""
 
     __slots__ = ()
 
     def _points_of(self, nodes: dict[str, Node]) -> Iterator[tuple[int, str, int]]:
-        """(position, node, index) of every virtual node, in any order."""
+        """Yield (position, node, index) for every virtual node, in any order."""
         raise NotImplementedError
 
     def _build(self, snapshot: Snapshot[RingView]) -> RingView:
@@ -117,16 +119,16 @@ class PointRing(PlacementBase[RingView]):
         return RingView(points, owners, self.position_bits, self._digest)
 
     def get_node(self, key: Key) -> str:
-        """The owner of the first point at or after the key's position. Raises EmptyPlacement, InvalidKey."""
+        """Return the owner of the first virtual node at or after the key. Raises EmptyPlacement or InvalidKey."""
         table, shift, digest, locate = (self._snapshot.view or self._view()).fast
         try:
             position = digest(key.encode() if type(key) is str else key_bytes(key))
         except UnicodeEncodeError:
-            position = self.key_position(key)  # raises, saying which key it was
+            position = self.key_position(key)  # raises InvalidKey
         return table[position >> shift] or locate(position)
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
-        """`[get_node(key) for key in keys]`, all from one state, faster."""
+        """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         view, keys = self._view(), listed_keys(keys)
         digest_bytes = self._function.digest_bytes
         if numpy is not None and digest_bytes is not None and len(keys) >= BATCH_MIN:
@@ -135,12 +137,13 @@ class PointRing(PlacementBase[RingView]):
         return [table[position >> shift] or locate(position) for position in map_keys(keys, self._digest)]
 
     def virtual_nodes(self) -> list[VirtualNode]:
-        """All points in ring order."""
+        """Return all virtual nodes in ring order."""
         nodes = self._snapshot.nodes
         return [VirtualNode(node, index, position) for position, node, index in sorted(self._points_of(nodes))]
 
     @property
     def virtual_node_count(self) -> int:
+        """The total number of virtual nodes."""
         snapshot = self._snapshot
         return len(self._view(snapshot).points) if snapshot.nodes else 0
 
@@ -165,9 +168,9 @@ class PointRing(PlacementBase[RingView]):
 
 
 class HashRing(PointRing):
-    """Consistent hashing with virtual nodes: `vnodes` points for each node of weight 1, in proportion for others.
+    """A consistent hash ring with `vnodes` virtual nodes per unit of weight.
 
-    The share of a node varies by about 1 / sqrt(vnodes). A change moves only the keys of the node it is about.
+    A node's share varies by about 1 / sqrt(vnodes). A change only moves keys to or from the changed node.
     """
 
     __slots__ = ("_vnodes",)
@@ -187,10 +190,11 @@ class HashRing(PointRing):
 
     @property
     def vnodes(self) -> int:
+        """The number of virtual nodes for a node of weight 1."""
         return self._vnodes
 
     def _build(self, snapshot: Snapshot[RingView]) -> RingView:
-        """After a change of few nodes the view is made of the one before, by the points of these nodes alone."""
+        """Build the view, incrementally from the previous one if few nodes changed."""
         nodes, old = snapshot.nodes, snapshot.basis
         if old is None:
             return super()._build(snapshot)
@@ -227,28 +231,28 @@ class HashRing(PointRing):
 
 
 def point_count(node: Node, vnodes: int) -> int:
-    """How many points a node has where one of weight 1 has `vnodes`. Raises InvalidWeight for none or too many."""
+    """Return a node's number of virtual nodes. Raises InvalidWeight if that is zero or too large."""
     count = vnodes * node.weight
     if count > VNODES_MAX + 1 or not 1 <= round(count) <= VNODES_MAX:  # it may be infinite
         raise InvalidWeight(
-            f"weight {node.weight:g} of node {node.id!r} makes {count:g} points of {vnodes} vnodes: "
-            f"1 to {VNODES_MAX:,} are possible, so change the weight or vnodes"
+            f"weight {node.weight:g} of node {node.id!r} gives {count:g} virtual nodes at {vnodes} vnodes: change the "
+            f"weight or vnodes to get 1 to {VNODES_MAX:,}"
         )
     return round(count)
 
 
 def point_positions(node: Node, vnodes: int, digest: Callable[[bytes], int]) -> list[int]:
-    """Where the node's points lie, by their index."""
+    """Return the positions of a node's virtual nodes, by index."""
     return [digest(f"{node.id}:{index}".encode()) for index in range(point_count(node, vnodes))]
 
 
 def _slot_table(points: list[int], owners: list[str], shift: int, slot_count: int) -> list[str]:
-    """For each slot the one owner of all its positions, or _MIXED."""
+    """Return the sole owner of each slot, or _MIXED for a slot with several."""
     table: list[str] = []
     for index, point in enumerate(points):
         slot = point >> shift
         if slot >= len(table):
-            # No point lies in the slots since the last one that is filled: they are wholly this owner's.
+            # The slots since the last filled one contain no point, so they belong entirely to this owner.
             table.extend(repeat(owners[index], slot - len(table)))
             table.append(_only_owner(points, owners, index, (slot + 1) << shift))
     table.extend(repeat(owners[0], slot_count - len(table)))
@@ -256,14 +260,14 @@ def _slot_table(points: list[int], owners: list[str], shift: int, slot_count: in
 
 
 def _renew_slots(table: list[str], points: list[int], owners: list[str], shift: int, changed: Iterable[int]) -> None:
-    """Correct the table, in place, where points have come to these positions or have gone from there."""
-    # Behind the last point, the first one's node owns the rest: the end counts as changed, too.
+    """Update the table in place after points were added or removed at the `changed` positions."""
+    # The range after the last point wraps around to the first, so always refresh it.
     for position in (*changed, (len(table) << shift) - 1):
         index = bisect_left(points, position)
         first = points[index - 1] >> shift if index else 0
         last = points[index] >> shift if index < len(points) else len(table) - 1
         table[first : last + 1] = [owners[index if index < len(points) else 0]] * (last + 1 - first)
-        for slot in {first, last}:  # others may own a part of these
+        for slot in {first, last}:  # these slots may have other owners too
             after = (slot + 1) << shift
             start = bisect_left(points, slot << shift)
             if start < len(points) and points[start] < after:
@@ -271,7 +275,7 @@ def _renew_slots(table: list[str], points: list[int], owners: list[str], shift: 
 
 
 def _only_owner(points: list[int], owners: list[str], first: int, slot_after: int) -> str:
-    """The owner of a slot whose first point is `first`, or _MIXED if others own a part of it."""
+    """Return the sole owner of the slot whose first point has index `first`, or _MIXED."""
     owner = owners[first]
     for index in range(first + 1, len(points)):
         if owners[index] != owner:

@@ -1,4 +1,4 @@
-"""Which of the candidates, in order of preference, hold the replicas, so that no zone or host holds two of them?"""
+"""Replica selection across failure domains, such as zones and hosts."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -12,10 +12,10 @@ REPLICAS_MAX = 1_000_000
 def choose(
     candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str], *, strict: bool
 ) -> Replicas:
-    """The `n` best candidates such that each next one shares as little as possible with those before it.
+    """Choose up to `n` candidates in order of preference, each sharing as few labels as possible with earlier ones.
 
-    `spread` names labels, the widest first ("zone", "host"). Nodes without a label count as sharing one value of it,
-    so that the lack of a label never passes for a spread. Raises SpreadNotMet if `strict` and not all was possible.
+    `spread` lists labels, widest first ("zone", "host"). Nodes that lack a label count as one failure domain. If
+    `strict` is true, an unsatisfied constraint raises SpreadNotMet.
     """
     n = checked_count("n", n, 1, REPLICAS_MAX)
     if isinstance(spread, str):
@@ -51,7 +51,7 @@ def _spread_out(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, sp
             value = labels.get(label, "")
             counts[value] = counts.get(value, 0) + 1
 
-    # One pass is enough for those that share nothing: counts only rise, so who is passed over stays so.
+    # One pass finds the candidates that share no label: counts only grow, so a skipped one never qualifies later.
     passed_over = []
     for candidate in candidates:
         if any(sharing(candidate)):
