@@ -183,7 +183,7 @@ def test_ranges_that_overlap_or_are_missing_are_one_typed_error(cuts: object) ->
 
 
 def test_a_cut_through_a_slot_is_refused_from_bytes_too() -> None:
-    with pytest.raises(CorruptPartitioning, match="cuts a slot"):
+    with pytest.raises(CorruptPartitioning, match="not between two slots"):
         PartitionMap.from_bytes(forged("slots", ["key"], [["partitions", 2]], [b"\x20\x00\x01"]))
 
 
@@ -194,7 +194,7 @@ def test_a_strategy_of_ones_own_has_no_bytes_and_says_so() -> None:
 
     own = Everything("id", PartitionMap(RangeStrategy("id")).ranges)
 
-    with pytest.raises(NotSupported, match="Everything has no byte form"):
+    with pytest.raises(NotSupported, match="Everything can't be serialized"):
         own.to_bytes()
     assert own == own
     assert own != Everything("id", own.initial_ranges)

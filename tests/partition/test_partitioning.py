@@ -238,7 +238,7 @@ def test_slot_partitions_are_whole_slots() -> None:
     assert [len(strategy.slots_in(part)) for part in parts.ranges] == [5461, 5461, 5462]
     assert hash_tag("a{b}c") == b"b"
     assert len(parts.split(0, strategy.slot_range(100).start)) == 4
-    with pytest.raises(InvalidBoundary, match="cuts a slot"):
+    with pytest.raises(InvalidBoundary, match="not between two slots"):
         parts.split(strategy.partition_for_key("foo"), strategy.token("foo"))
     with pytest.raises(UnorderableKey, match="no slot"):
         strategy.token(7)
@@ -375,7 +375,7 @@ def test_slots_are_split_evenly_and_never_cut() -> None:
     strategy = split.strategy
     assert isinstance(strategy, SlotStrategy)
     assert [len(strategy.slots_in(each)) for each in split.ranges] == [1024] * 4 + [4096] * 3
-    with pytest.raises(InvalidBoundary, match="a slot is never cut"):
+    with pytest.raises(InvalidBoundary, match="a slot can't be split"):
         partitions.split_evenly(0, 5000)
 
 

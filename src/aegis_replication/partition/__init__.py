@@ -1,4 +1,4 @@
-"""Which rows lie together? Keys with one order, and strategies that map them to ranges; see docs/partition.md."""
+"""Ordered partition keys, and strategies that map them to token ranges. See docs/partition.md."""
 
 from aegis_replication.partition.calendar import TimeBucket, TimeStrategy
 from aegis_replication.partition.encoding import KeyValue
@@ -16,7 +16,7 @@ from aegis_replication.partition.strategies import (
 )
 from aegis_replication.partition.strategy import Strategy
 
-# The original's name.
+# An alias.
 PartitionStrategy = Strategy
 
 __all__ = [

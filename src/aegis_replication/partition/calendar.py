@@ -1,4 +1,4 @@
-"""The strategy by time: rows of one hour, day, week, month or year of the calendar lie together, in order."""
+"""Partitioning by time: calendar hours, days, weeks, months or years, or fixed intervals."""
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, date, datetime, timedelta
@@ -25,9 +25,9 @@ BUCKETS_MAX = 100_000
 
 
 class TimeBucket(msgspec.Struct, frozen=True, gc=False):
-    """The times [start, end) of one unit; `number` 0 holds 1970-01-01T00:00Z, and numbers below are before it.
+    """The time interval [start, end). Bucket 0 contains 1970-01-01T00:00Z, and earlier buckets are negative.
 
-    The last bucket before the year 10000 has no end that a datetime could say.
+    `end` is None if it would exceed `datetime.max`.
     """
 
     number: int
@@ -36,24 +36,27 @@ class TimeBucket(msgspec.Struct, frozen=True, gc=False):
 
 
 class TimeStrategy(Strategy):
-    """Buckets by UTC calendar units, months and years of their true length, or of any fixed length.
+    """Partition by the first column, in UTC calendar units or intervals of a fixed length.
 
-    The first column decides. Times have no last bucket, so there is one initial range; `ranges_between` cuts the ones
-    that are known to be needed, and others are cut as time goes on.
+    The number of buckets is open-ended, so there is only one initial range. Use `ranges_between` to create ranges for a
+    known period, and split off later ones as needed.
     """
 
     __slots__ = ("unit", "_length_us", "_number_of", "_start_of")
     NAME: ClassVar[str] = "time"
 
     def __init__(self, column: str | Sequence[str] = "time", unit: str | timedelta = "day") -> None:
-        """`unit` is hour, day, week, month, year, or a timedelta. Raises InvalidCount."""
+        """Create the strategy. Raises InvalidCount unless `unit` is valid.
+
+        Valid units are "hour", "day", "week", "month", "year" and any positive timedelta.
+        """
         super().__init__(column, [PartitionRange.full()])
-        # None: a unit of the calendar.
+        # None for a calendar unit.
         self._length_us: int | None = None
         if isinstance(unit, timedelta):
             length_us = self._length_us = unit // timedelta(microseconds=1)
             if length_us <= 0:
-                raise InvalidCount(f"a time bucket of {unit} holds nothing: give a positive length")
+                raise InvalidCount(f"a time bucket of {unit} is empty: give a positive length")
             self.unit = f"{unit}"
             self._number_of, self._start_of = _fixed(length_us)
         elif unit in _UNITS:
@@ -63,36 +66,36 @@ class TimeStrategy(Strategy):
             raise InvalidCount(f"time unit {unit!r} is not known: use {', '.join(_UNITS)}, or a timedelta")
 
     def bucket_of(self, key: AnyKey) -> TimeBucket:
-        """Raises UnorderableKey for a key that doesn't begin with a time."""
+        """Return the key's bucket. Raises UnorderableKey unless the key begins with a datetime."""
         return self.bucket(self._number_of(_time_us(as_key(key))))
 
     def bucket(self, number: int) -> TimeBucket:
-        """The bucket with this number. Raises InvalidCount outside the years 1 to 9999."""
+        """Return the bucket with this number. Raises InvalidCount outside the years 1 to 9999."""
         start, end = self._bounds_us(number)
         return TimeBucket(number, time_of(max(start, _TIME_US_MIN)), time_of(end) if end <= _TIME_US_MAX else None)
 
     def bucket_range(self, number: int) -> PartitionRange:
-        """The tokens of all keys in the bucket with this number. Raises InvalidCount as `bucket` does."""
+        """Return the token range of a bucket. Raises InvalidCount outside the years 1 to 9999."""
         start, end = self._bounds_us(number)
         return PartitionRange(encode_microseconds(start), encode_microseconds(end))
 
     def ranges_between(self, first: datetime, last: datetime) -> tuple[PartitionRange, ...]:
-        """All tokens: one range before, one for each bucket from that of `first` to that of `last`, one after.
+        """Return one range per bucket from `first` to `last` inclusive, plus one before and one after them.
 
-        Raises InvalidBoundary if there are none or too many.
+        Raises InvalidBoundary unless the period has 1 to 100,000 buckets.
         """
         low, high = self._number_of(microseconds(first)), self._number_of(microseconds(last))
         if not 0 <= high - low < BUCKETS_MAX:
             raise InvalidBoundary(
-                f"from {first.isoformat()} to {last.isoformat()} are {high - low + 1:,} buckets: "
-                f"1 to {BUCKETS_MAX:,} are possible"
+                f"the period from {first.isoformat()} to {last.isoformat()} has {high - low + 1:,} buckets: it must "
+                f"have 1 to {BUCKETS_MAX:,}"
             )
         cuts = [encode_microseconds(self._start_of(number)) for number in range(low, high + 2)]
         ends: list[bytes | None] = [*cuts, None]
         return tuple(PartitionRange(start, end) for start, end in zip([b"", *cuts], ends))
 
     def partition_for_key(self, key: AnyKey) -> int:
-        """The number of the key's bucket, as there is no fixed number of ranges. Raises UnorderableKey."""
+        """Return the key's bucket number, since the number of ranges isn't fixed. Raises UnorderableKey."""
         return self._number_of(_time_us(as_key(key)))
 
     def _bounds_us(self, number: int) -> tuple[int, int]:
@@ -123,7 +126,7 @@ class TimeStrategy(Strategy):
         bucket = self._prefix(high)
         first_time = self.bucket_of(high).start
         least_key = encode((first_time,) if high.is_composite else first_time)
-        # A scan that ends with a bucket must not ask the next one.
+        # A scan that ends at a bucket boundary must not include the next bucket.
         return [PartitionRange(start, bucket if cut.end <= least_key else bucket + cut.end)]
 
     def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
@@ -139,7 +142,7 @@ def _time_us(key: PartitionKey) -> int:
 
 
 def _fixed(length_us: int, offset_us: int = 0) -> tuple[Callable[[int], int], Callable[[int], int]]:
-    # Not as closures: a strategy may be sent to another process.
+    # Partials instead of closures, so that a strategy can be sent to another process.
     return partial(_fixed_number, length_us, offset_us), partial(_fixed_start, length_us, offset_us)
 
 
@@ -171,7 +174,7 @@ def _year_start(number: int) -> int:
 
 
 def _year_start_day(year: int, month: int) -> int:
-    """Days from 1970-01-01 to the first of a month, also for the month after the last one that a date can say."""
+    """Return the days from 1970-01-01 to the first of a month. Also accepts January 10000."""
     if (year, month) == (10_000, 1):
         return date.max.toordinal() + 1 - _EPOCH_ORDINAL
     return date(year, month, 1).toordinal() - _EPOCH_ORDINAL

@@ -1,4 +1,4 @@
-"""How does a partitioning look as bytes? The strategy and its settings, and the ranges if they were split since."""
+"""The encoding of a partitioning: its strategy, its settings and, for a map, its range boundaries."""
 
 from typing import Any
 
@@ -12,13 +12,13 @@ VERSION = 1
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True):
-    """What the body holds. Keys are in their own encoding, so a body says the same on every host."""
+    """The body of an encoded partitioning. Keys use the platform-independent key encoding."""
 
     strategy: str
     columns: list[str]
-    # By name, sorted: what the strategy was made with beside its columns.
+    # The strategy's arguments other than its columns, sorted by name.
     settings: list[tuple[str, Any]]
-    # Where the ranges after the first begin. None: a strategy alone.
+    # The start of each range except the first. None for a strategy without a map.
     cuts: list[bytes] | None
 
 
@@ -26,9 +26,10 @@ _envelope = Envelope(MAGIC, VERSION, "partitioning", Payload, CorruptPartitionin
 
 
 def encode(payload: Payload) -> bytes:
+    """Encode a payload in the partitioning envelope."""
     return _envelope.seal(payload)
 
 
 def decode(encoded: bytes) -> Payload:
-    """Raises CorruptPartitioning, or IncompatibleVersion for bytes of a newer program."""
+    """Decode a payload. Raises CorruptPartitioning, or IncompatibleVersion for another format version."""
     return _envelope.open(encoded)

@@ -1,4 +1,4 @@
-"""How do key values become bytes that sort as the values do? The FoundationDB tuple encoding, and a tag for times."""
+"""The order-preserving key encoding: FoundationDB's tuple encoding, with an additional tag for datetimes."""
 
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
@@ -8,9 +8,9 @@ from aegis_replication.arguments import whole_number
 from aegis_replication.errors import CorruptKey, UnorderableKey
 
 KeyValue: TypeAlias = str | int | bytes | UUID | datetime | tuple["KeyValue", ...]
-"""What a key may hold. Values of different kinds sort by kind: bytes, text, composites, numbers, UUIDs, times."""
+"""The value of a key. Different types sort in this order: bytes, str, tuple, int, UUID, datetime."""
 
-# Tags of the published encoding; times use the first of its tags for users.
+# Tags of the published encoding. Datetimes use the first tag reserved for user types.
 _BYTES, _TEXT, _COMPOSITE = 0x01, 0x02, 0x05
 _INT_ZERO = 0x14  # lengths of one to eight bytes are added to it, or subtracted for negative numbers
 _BIG_NEGATIVE, _BIG_POSITIVE = 0x0B, 0x1D
@@ -25,17 +25,17 @@ _TIME_OFFSET = 1 << 63
 
 
 def encode(value: KeyValue) -> bytes:
-    """Bytes that compare as the values do, and from which the value can be read back. Raises UnorderableKey."""
+    """Return the reversible, order-preserving encoding of a value. Raises UnorderableKey."""
     return _encode(value, 0)
 
 
 def encode_all(values: tuple[KeyValue, ...]) -> bytes:
-    """The beginning that all composites share which begin with these values."""
+    """Return the encoded prefix of all composite keys that begin with `values`."""
     return bytes([_COMPOSITE]) + b"".join(_encode(value, 1) for value in values)
 
 
 def decode(encoded: bytes) -> KeyValue:
-    """The value that `encode` gave. Raises CorruptKey for bytes that it can't have given."""
+    """Decode the result of `encode`. Raises CorruptKey for invalid or non-canonical bytes."""
     try:
         value, after = _decode(encoded, 0, 0)
         if after == len(encoded) and encode(value) == encoded:
@@ -46,30 +46,33 @@ def decode(encoded: bytes) -> KeyValue:
 
 
 def microseconds(time: datetime) -> int:
-    """Since 1970-01-01T00:00Z, negative before. Raises UnorderableKey for a time without a zone."""
+    """Return the signed microseconds since 1970-01-01T00:00Z. Raises UnorderableKey for a naive datetime."""
     if time.tzinfo is None or time.utcoffset() is None:
-        raise UnorderableKey(f"time {time.isoformat()} has no zone: say which, for example time.replace(tzinfo=UTC)")
+        raise UnorderableKey(
+            f"datetime {time.isoformat()} has no time zone: set one, for example with .replace(tzinfo=UTC)"
+        )
     return (time - _EPOCH) // _MICROSECOND
 
 
 def time_of(microseconds_since_1970: int) -> datetime:
-    """Raises OverflowError outside the years 1 to 9999."""
+    """Return the UTC datetime of a timestamp. Raises OverflowError outside the years 1 to 9999."""
     return _EPOCH + timedelta(microseconds=microseconds_since_1970)
 
 
 def encode_microseconds(since_1970: int) -> bytes:
+    """Encode a signed timestamp as eight order-preserving bytes."""
     return (since_1970 + _TIME_OFFSET).to_bytes(8, "big")
 
 
 def after_prefix(prefix: bytes) -> bytes | None:
-    """The least bytes greater than all that begin with `prefix`; None if there is no such thing."""
+    """Return the smallest byte string above all that begin with `prefix`, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
 
 
 def after_composite_prefix(prefix: bytes) -> bytes:
-    """The least bytes greater than those of all composites that begin with the values in `prefix`, and of no other."""
-    # What may follow is a tag or the end, all below 0xff; 0xff would make the last value's end an escaped zero.
+    """Return the exclusive upper bound of the composite keys that begin with the values encoded in `prefix`."""
+    # The next byte is a tag or a terminator, both below 0xff. With 0xff, the last terminator would be an escaped zero.
     return prefix + b"\xff"
 
 
@@ -89,7 +92,7 @@ def _encode(value: object, depth: int) -> bytes:
         return bytes([_TIME]) + encode_microseconds(microseconds(value))
     if isinstance(value, tuple):
         if not value:
-            raise UnorderableKey("a composite key of no values names nothing: give at least one")
+            raise UnorderableKey("a composite key can't be empty: give at least one value")
         if depth == DEPTH_MAX:
             raise UnorderableKey(f"composite keys nest deeper than {DEPTH_MAX} levels")
         return bytes([_COMPOSITE]) + b"".join(_encode(each, depth + 1) for each in value) + _END
@@ -104,7 +107,7 @@ def _encode_int(value: int) -> bytes:
         return bytes([_INT_ZERO])
     size = (value.bit_length() + 7) // 8
     if size > _INT_BYTES_MAX:
-        raise UnorderableKey(f"a whole number of {size} bytes is too large for a key: {_INT_BYTES_MAX} are possible")
+        raise UnorderableKey(f"an integer of {size} bytes is too large for a key: the limit is {_INT_BYTES_MAX}")
     # Negative numbers as ones' complement, so that a longer one, whose tag is lower, sorts before a shorter one.
     body = (value if value > 0 else value + (1 << 8 * size) - 1).to_bytes(size, "big")
     if size <= _SHORT_INT_BYTES:
@@ -115,7 +118,7 @@ def _encode_int(value: int) -> bytes:
 
 
 def _decode(encoded: bytes, start: int, depth: int) -> tuple[KeyValue, int]:
-    """The value that begins at `start`, and where the next one would."""
+    """Return the value at offset `start` and the offset after it."""
     tag, body = encoded[start], start + 1
     if tag in (_TEXT, _BYTES):
         raw, after = _decode_escaped(encoded, body)

@@ -1,4 +1,4 @@
-"""What decides where a row lives? A key of one value or several, and how it is taken from a row."""
+"""Partition keys and their extraction from rows."""
 
 from collections.abc import Mapping, Sequence
 from functools import total_ordering
@@ -12,7 +12,7 @@ from aegis_replication.partition.encoding import KeyValue, decode, encode
 
 @total_ordering
 class PartitionKey:
-    """A value, or a tuple of them, with one order and one byte form on every host.
+    """A value or a tuple of values, with a platform-independent order and encoding.
 
     Keys compare as their values do. 123 and "123" are different keys, and so are ("a",) and "a".
     """
@@ -20,31 +20,32 @@ class PartitionKey:
     __slots__ = ("value", "encoded")
 
     def __init__(self, value: KeyValue) -> None:
-        """Raises UnorderableKey for what has no defined order: floats, bools, None, times without a zone."""
-        # Not to be changed afterwards: `encoded` is its other form.
+        """Create a key. Raises UnorderableKey for unsupported values: floats, bools, None, naive datetimes."""
+        # Must not be reassigned, because `encoded` is derived from it.
         self.value: KeyValue = value
         self.encoded = encode(value)
 
     def to_bytes(self) -> bytes:
-        """Bytes that compare as the keys do."""
+        """Return the order-preserving encoding of the key."""
         return self.encoded
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
-        """Raises CorruptKey."""
+        """Decode the result of `to_bytes`. Raises CorruptKey."""
         return cls(decode(bytes(encoded)))
 
     def hash_value(self, function: str | HashFunction = DEFAULT_HASH_FUNCTION) -> int:
-        """An unsigned 64-bit number, equal on every platform."""
+        """Return an unsigned 64-bit hash that is the same on every platform."""
         return hash_function(function).digest(self.encoded)
 
     @property
     def is_composite(self) -> bool:
+        """Whether the value is a tuple."""
         return isinstance(self.value, tuple)
 
     @property
     def first(self) -> KeyValue:
-        """The value itself, or the first of several: what list and time strategies look at."""
+        """The first value of a composite key, or the only value. List, time and slot strategies partition by it."""
         return self.value[0] if isinstance(self.value, tuple) else self.value
 
     def __eq__(self, other: object) -> bool:
@@ -61,29 +62,32 @@ class PartitionKey:
 
 
 def as_key(value: PartitionKey | KeyValue) -> PartitionKey:
+    """Convert a value to a PartitionKey, unless it already is one."""
     return value if isinstance(value, PartitionKey) else PartitionKey(value)
 
 
 class KeyExtractor:
-    """Takes the partition key out of a row: one column gives a plain key, several a composite one.
+    """An extractor of partition keys from rows. One column gives a plain key, and several give a composite key.
 
-    Values keep their type. Where rows come from sources that disagree about it (123 in one, "123" in another), declare
-    it in `types`: a row of another type is refused, and can't end up on another shard than its twin.
+    Values are not converted, so 123 and "123" may map to different shards. To reject rows of an unexpected type,
+    declare the column in `types`.
     """
 
     __slots__ = ("columns", "_types")
 
     def __init__(self, columns: str | Sequence[str], types: Mapping[str, type] | None = None) -> None:
-        """Raises MissingColumn for no columns, or types of unknown ones."""
+        """Create an extractor. Raises MissingColumn if `columns` is empty or `types` names another column."""
         self.columns: tuple[str, ...] = (columns,) if isinstance(columns, str) else tuple(columns)
         self._types = dict(types or {})
         if not self.columns or not all(self.columns):
-            raise MissingColumn(f"partition columns {self.columns}: name at least one, and none empty")
+            raise MissingColumn(
+                f"partition columns {self.columns}: at least one is required, and names must not be empty"
+            )
         if unknown := set(self._types) - set(self.columns):
             raise MissingColumn(f"types name columns that aren't in the key: {', '.join(sorted(unknown))}")
 
     def extract(self, row: Mapping[str, Any]) -> PartitionKey | None:
-        """None if a column is missing or None: such a row has no key. Raises MissingColumn for a wrong type."""
+        """Return the row's key, or None if a column is missing or None. Raises MissingColumn for a wrong type."""
         values = []
         for column in self.columns:
             if (value := row.get(column)) is None:
@@ -92,10 +96,10 @@ class KeyExtractor:
         return PartitionKey(values[0] if len(values) == 1 else tuple(values))
 
     def require(self, row: Mapping[str, Any]) -> PartitionKey:
-        """Raises MissingColumn if a column is missing, None, or of a wrong type."""
+        """Return the row's key. Raises MissingColumn if a column is missing, None or of the wrong type."""
         if (key := self.extract(row)) is None:
             missing = [column for column in self.columns if row.get(column) is None]
-            raise MissingColumn(f"the row has nothing in {', '.join(missing)}, needed for its partition key")
+            raise MissingColumn(f"the row has no value for {', '.join(missing)}, which its partition key requires")
         return key
 
     def _checked(self, column: str, value: Any) -> Any:

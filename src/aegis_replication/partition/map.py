@@ -1,4 +1,4 @@
-"""Which partition holds a key, and which ones does a scan meet, as ranges are split and merged?"""
+"""Partition maps: key lookup, partition pruning for scans, and splitting and merging of ranges."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -17,15 +17,18 @@ from aegis_replication.partition.strategy import AnyKey, Strategy
 
 
 class PartitionMap:
-    """A strategy and the ranges that its tokens are cut into at present. Never changes: split and merge give a new one.
+    """An immutable pair of a strategy and its current token ranges. Splitting and merging return a new map.
 
-    A partition is known here by its place in the order of ranges, which shifts when ranges before it are split.
+    A partition is identified by its index in `ranges`, which shifts when earlier ranges are split or merged.
     """
 
     __slots__ = ("strategy", "ranges", "_starts")
 
     def __init__(self, strategy: Strategy, ranges: Sequence[PartitionRange] | None = None) -> None:
-        """Raises InvalidBoundary unless the ranges cover all tokens and are cut where the strategy allows it."""
+        """Create a map. `ranges` defaults to the strategy's initial ranges.
+
+        Raises InvalidBoundary unless the ranges cover all tokens and the strategy allows their boundaries.
+        """
         self.strategy = strategy
         self.ranges = checked_ranges(strategy.initial_ranges if ranges is None else tuple(several("ranges", ranges)))
         self._starts = [each.start for each in self.ranges]
@@ -36,13 +39,15 @@ class PartitionMap:
         return len(self.ranges)
 
     def partition_of_token(self, token: bytes) -> int:
+        """Return the index of the partition that contains the token."""
         return bisect_right(self._starts, token) - 1
 
     def partition_for_key(self, key: AnyKey) -> int:
-        """Raises NoPartition, UnorderableKey."""
+        """Return the index of the key's partition. Raises NoPartition or UnorderableKey."""
         return self.partition_of_token(self.strategy.token(key))
 
     def range_for_key(self, key: AnyKey) -> PartitionRange:
+        """Return the token range of the key's partition."""
         return self.ranges[self.partition_for_key(key)]
 
     def partitions_for_scan(
@@ -53,17 +58,17 @@ class PartitionMap:
         low_inclusive: bool = True,
         high_inclusive: bool = False,
     ) -> list[int]:
-        """The partitions that may hold a key from `low` to `high`, in order; all others need not be asked."""
+        """Return the sorted indexes of the partitions that may contain a key from `low` to `high`."""
         return self.partitions_meeting(
             self.strategy.scan(low, high, low_inclusive=low_inclusive, high_inclusive=high_inclusive)
         )
 
     def partitions_for_prefix(self, *values: KeyValue) -> list[int]:
-        """The partitions that may hold a composite key that begins with these values."""
+        """Return the indexes of the partitions that may contain a composite key beginning with `values`."""
         return self.partitions_meeting(self.strategy.scan_prefix(*values))
 
     def partitions_meeting(self, token_ranges: Iterable[PartitionRange]) -> list[int]:
-        """The partitions that share a token with one of the ranges, in order."""
+        """Return the sorted indexes of the partitions that overlap any of the ranges."""
         met: set[int] = set()
         for part in token_ranges:
             first = self.partition_of_token(part.start)
@@ -72,22 +77,25 @@ class PartitionMap:
         return sorted(met)
 
     def split(self, index: int, at: bytes | PartitionKey) -> Self:
-        """Partition `index` becomes two, the second beginning at this token, or at this key's.
+        """Return a map with partition `index` split in two. The second part starts at the token or key `at`.
 
-        Raises InvalidCount, or InvalidBoundary if it can't be cut there.
+        Raises InvalidCount, or InvalidBoundary if the partition can't be split there.
         """
         token = self.strategy.token(at) if isinstance(at, PartitionKey) else at
         index = self._checked(index)
         return self._replaced(index, 1, self.ranges[index].split_at(token))
 
     def split_evenly(self, index: int, count: int = 2) -> Self:
-        """Partition `index` becomes `count` of equal size. Raises InvalidCount, InvalidBoundary."""
+        """Return a map with a partition split into `count` equal parts. Raises InvalidCount or InvalidBoundary."""
         count = checked_count("count", count, 2, PIECES_MAX)
         index = self._checked(index)
         return self._replaced(index, 1, self.strategy.split_evenly(self.ranges[index], count))
 
     def merge(self, index: int) -> Self:
-        """Partition `index` and the next one become one. Raises InvalidCount, or InvalidBoundary for the last one."""
+        """Return a map with partitions `index` and `index + 1` merged.
+
+        Raises InvalidCount, or InvalidBoundary if `index` is the last partition.
+        """
         index = self._checked(index)
         if index == len(self.ranges) - 1:
             raise InvalidBoundary(f"partition {index} is the last of {len(self.ranges)}: there is no next one")
@@ -100,12 +108,12 @@ class PartitionMap:
         return checked_count("partition", index, 0, len(self.ranges) - 1)
 
     def to_bytes(self) -> bytes:
-        """Versioned bytes of the strategy and the ranges, equal for equal maps on every host."""
+        """Return a versioned encoding of the strategy and ranges, identical for equal maps on every host."""
         return encode(self.strategy.payload(self._starts[1:]))
 
     @classmethod
     def from_bytes(cls, encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Self:
-        """The map that `to_bytes` encoded; pass hash functions that this package doesn't bring.
+        """Decode the result of `to_bytes`. Pass any custom hash function in `hash_functions`.
 
         Raises CorruptPartitioning, IncompatibleVersion, UnknownHashFunction.
         """

@@ -1,4 +1,4 @@
-"""What is a partition? A half-open range of tokens, which can be split, merged and measured."""
+"""Half-open token ranges, which can be split, merged and measured."""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -16,17 +16,18 @@ PIECES_MAX = 1 << 20
 
 
 class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
-    """Tokens [start, end); an end of None is the end of all tokens. Never empty."""
+    """The non-empty token range [start, end). If `end` is None, the range has no upper bound."""
 
     start: bytes = b""
     end: bytes | None = None
 
     def __post_init__(self) -> None:
         if self.end is not None and self.start >= self.end:
-            raise InvalidBoundary(f"range [{_shown(self.start)}, {_shown(self.end)}) is empty or turned around")
+            raise InvalidBoundary(f"range [{_shown(self.start)}, {_shown(self.end)}) is empty or reversed")
 
     @classmethod
     def full(cls) -> Self:
+        """Return the range of all tokens."""
         return cls()
 
     @classmethod
@@ -38,7 +39,10 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         start_inclusive: bool = True,
         end_inclusive: bool = False,
     ) -> Self:
-        """The same as a half-open range: nothing stands between a token and that token with a zero byte added."""
+        """Create a range from inclusive or exclusive bounds. None means unbounded.
+
+        The result is half-open: the immediate successor of a token is that token followed by a zero byte.
+        """
         low, high = _token(start) or b"", _token(end)
         if not start_inclusive and start is not None:
             low += b"\x00"
@@ -47,28 +51,30 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         return cls(low, high)
 
     def contains(self, token: bytes | PartitionKey) -> bool:
+        """Return whether the range contains a token, or the encoding of a key."""
         found = token.encoded if isinstance(token, PartitionKey) else token
         return self.start <= found and (self.end is None or found < self.end)
 
     def overlaps(self, other: "PartitionRange") -> bool:
+        """Return whether the ranges have a token in common."""
         return (other.end is None or self.start < other.end) and (self.end is None or other.start < self.end)
 
     @property
     def size(self) -> int:
-        """How many of the 2**64 first eight bytes of a token lie in it: equal sizes are equal shares of hashed keys."""
+        """The width of the range in 8-byte token prefixes, out of 2**64. Proportional to its share of hashed keys."""
         return _prefix_number(self.end) - _prefix_number(self.start)
 
     def split_at(self, token: bytes | PartitionKey) -> tuple["PartitionRange", "PartitionRange"]:
-        """[start, token) and [token, end). Raises InvalidBoundary if one of them would be empty."""
+        """Return [start, token) and [token, end). Raises InvalidBoundary if either would be empty."""
         at = token.encoded if isinstance(token, PartitionKey) else token
         if at == self.start or not self.contains(at):
-            raise InvalidBoundary(f"{_shown(at)} doesn't lie inside {self}, so it can't split it")
+            raise InvalidBoundary(f"can't split {self} at {_shown(at)}: the token must be strictly inside the range")
         return PartitionRange(self.start, at), PartitionRange(at, self.end)
 
     def split(self, count: int) -> tuple["PartitionRange", ...]:
-        """`count` ranges of equal size, as far as eight bytes behind the common beginning can tell.
+        """Return `count` ranges of equal size, to a precision of eight bytes after the bounds' common prefix.
 
-        Raises InvalidCount, or InvalidBoundary if the range is too narrow for so many.
+        Raises InvalidCount, or InvalidBoundary if the range is too narrow.
         """
         count = checked_count("count", count, 1, PIECES_MAX)
         width = _common_length(self.start, self.end) + TOKEN_PREFIX_BYTES
@@ -81,35 +87,35 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         return tuple(PartitionRange(start, end) for start, end in zip(starts, ends))
 
     def merge(self, other: "PartitionRange") -> "PartitionRange":
-        """The range that both make up. Raises InvalidBoundary unless they touch without overlapping."""
+        """Return the union of two ranges. Raises InvalidBoundary unless they are adjacent."""
         if self.end is not None and self.end == other.start:
             return PartitionRange(self.start, other.end)
         if other.end is not None and other.end == self.start:
             return PartitionRange(other.start, self.end)
-        raise InvalidBoundary(f"{self} and {other} don't touch: only neighbours can be merged")
+        raise InvalidBoundary(f"{self} and {other} are not adjacent, so they can't be merged")
 
     def __str__(self) -> str:
         return f"[{_shown(self.start)}, {_shown(self.end)})"
 
 
 def even_ranges(count: int) -> tuple[PartitionRange, ...]:
-    """All tokens in `count` ranges that hold equal shares of hashed keys."""
+    """Divide the token space into `count` ranges with equal shares of hashed keys."""
     return PartitionRange.full().split(count)
 
 
 def checked_ranges(ranges: Sequence[PartitionRange]) -> tuple[PartitionRange, ...]:
-    """The ranges, if they cover all tokens in order without gap or overlap. Raises InvalidBoundary."""
+    """Return the ranges as a tuple. Raises InvalidBoundary unless they cover every token exactly once, in order."""
     if not ranges:
         raise InvalidBoundary("no ranges: at least one must hold all tokens")
     if ranges[0].start != b"":
-        raise InvalidBoundary(f"the first range {ranges[0]} must start at the lowest token: tokens below have no place")
+        raise InvalidBoundary(f"the first range {ranges[0]} must start at the lowest token, to cover all tokens")
     for index, (left, right) in enumerate(pairwise(ranges)):
         if left.end is None or left.end > right.start:
             raise InvalidBoundary(f"range {index} {left} and range {index + 1} {right} overlap or are out of order")
         if left.end < right.start:
-            raise InvalidBoundary(f"between range {index} {left} and range {index + 1} {right} is a gap")
+            raise InvalidBoundary(f"there is a gap between range {index} {left} and range {index + 1} {right}")
     if ranges[-1].end is not None:
-        raise InvalidBoundary(f"the last range {ranges[-1]} must have no end: tokens above have no place")
+        raise InvalidBoundary(f"the last range {ranges[-1]} must have no end, to cover all tokens")
     return tuple(ranges)
 
 

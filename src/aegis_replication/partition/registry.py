@@ -1,4 +1,4 @@
-"""Which strategy do these bytes, or this name, stand for?"""
+"""The registry of partitioning strategies, by the name used in their encoding."""
 
 from collections.abc import Iterable
 
@@ -31,7 +31,7 @@ STRATEGIES: dict[str, type[Strategy]] = {
 
 
 def strategy_from_bytes(encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Strategy:
-    """The strategy that `to_bytes` encoded, alone or in a map; pass hash functions that this package doesn't bring.
+    """Decode a strategy from its own bytes or a map's. Pass any custom hash function in `hash_functions`.
 
     Raises CorruptPartitioning, IncompatibleVersion, UnknownHashFunction.
     """
@@ -39,6 +39,7 @@ def strategy_from_bytes(encoded: bytes, *, hash_functions: Iterable[HashFunction
 
 
 def strategy_of(payload: Payload, hash_functions: Iterable[HashFunction]) -> Strategy:
+    """Build the strategy that a payload describes. Raises CorruptPartitioning or UnknownHashFunction."""
     if (kind := STRATEGIES.get(payload.strategy)) is None:
         raise CorruptPartitioning(f"strategy {payload.strategy!r} is not one of {', '.join(STRATEGIES)}")
     try:
@@ -48,5 +49,5 @@ def strategy_of(payload: Payload, hash_functions: Iterable[HashFunction]) -> Str
     except (TypeError, ValueError, KeyError, OverflowError) as error:
         raise CorruptPartitioning(f"these bytes don't describe a {kind.NAME} strategy: {error}") from error
     if encode(strategy.payload(payload.cuts)) != encode(payload):
-        raise CorruptPartitioning(f"these bytes describe a {kind.NAME} strategy, but not as this program writes it")
+        raise CorruptPartitioning(f"these bytes are not the canonical encoding of a {kind.NAME} strategy")
     return strategy

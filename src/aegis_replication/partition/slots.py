@@ -1,4 +1,4 @@
-"""The strategy by slot, as Redis Cluster places keys: 16,384 slots by CRC16, and hash tags that keep keys together."""
+"""Partitioning compatible with Redis Cluster: 16,384 CRC16 hash slots, and hash tags that colocate keys."""
 
 from binascii import crc_hqx
 from collections.abc import Iterable, Sequence
@@ -17,12 +17,12 @@ _SLOT_BYTES = 2
 
 
 def slot_of(key: str | bytes) -> int:
-    """The key's slot in [0, 16384): CRC16-XMODEM of its hash tag."""
+    """Return the key's slot in [0, 16384), computed from the CRC16-XMODEM of its hash tag."""
     return crc_hqx(hash_tag(key), 0) % SLOT_COUNT
 
 
 def hash_tag(key: str | bytes) -> bytes:
-    """What stands between the first { and the next }, if that is not empty; else the whole key."""
+    """Return the bytes between the first { and the next }, or the whole key if there are none."""
     raw = key.encode() if isinstance(key, str) else bytes(key)
     opened = raw.find(b"{")
     if opened < 0:
@@ -32,7 +32,7 @@ def hash_tag(key: str | bytes) -> bytes:
 
 
 class SlotStrategy(Strategy):
-    """A compatible view of token ranges: every slot is a fixed range, and partitions are made of whole slots."""
+    """Partition by Redis Cluster hash slot. Each slot is a fixed token range, and partitions consist of whole slots."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "slots"
@@ -44,27 +44,29 @@ class SlotStrategy(Strategy):
         super().__init__(column, [PartitionRange(start, end) for start, end in zip([b"", *cuts], ends)])
 
     def slot_range(self, slot: int) -> PartitionRange:
-        """The tokens of all keys in a slot. Raises InvalidCount."""
+        """Return the token range of a slot. Raises InvalidCount."""
         slot = checked_count("slot", slot, 0, SLOT_COUNT - 1)
         return PartitionRange(_slot_token(slot), _slot_token(slot + 1))
 
     def slots_in(self, part: PartitionRange) -> range:
-        """The slots of a range that is cut between slots."""
+        """Return the slots in a range whose bounds are slot boundaries."""
         first = int.from_bytes(part.start, "big")
         return range(first, SLOT_COUNT if part.end is None else min(SLOT_COUNT, int.from_bytes(part.end, "big")))
 
     def check_boundary(self, token: bytes) -> None:
+        """Raise InvalidBoundary unless the token is the boundary between two slots."""
         if len(token) != _SLOT_BYTES or not 0 < int.from_bytes(token, "big") < SLOT_COUNT:
             raise InvalidBoundary(
-                f"boundary {token[:16].hex()} cuts a slot: cut at the start of slot_range(slot), for slots 1 to "
+                f"boundary {token[:16].hex()} is not between two slots: use slot_range(slot).start, for slots 1 to "
                 f"{SLOT_COUNT - 1}"
             )
 
     def split_evenly(self, part: PartitionRange, count: int) -> tuple[PartitionRange, ...]:
+        """Split `part` evenly into `count` ranges of whole slots. Raises InvalidCount or InvalidBoundary."""
         slots = self.slots_in(part)
         count = checked_count("count", count, 1, SLOT_COUNT)
         if count > len(slots):
-            raise InvalidBoundary(f"{len(slots)} slots don't make {count} ranges: a slot is never cut")
+            raise InvalidBoundary(f"can't divide {len(slots)} slots into {count} ranges: a slot can't be split")
         cuts = [_slot_token(slots.start + len(slots) * index // count) for index in range(1, count)]
         return tuple(PartitionRange(start, end) for start, end in zip([part.start, *cuts], [*cuts, part.end]))
 
@@ -90,5 +92,5 @@ def _slot_token(slot: int) -> bytes:
 
 def _text(value: KeyValue) -> str | bytes:
     if not isinstance(value, str | bytes):
-        raise UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: slots are of text and bytes")
+        raise UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: use str or bytes")
     return value

@@ -1,4 +1,4 @@
-"""The strategies by value: hash, range, list, composite, and round robin for writes without a key."""
+"""Hash, range, list, composite and round-robin partitioning."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count, pairwise
@@ -17,14 +17,14 @@ from aegis_replication.partition.strategy import AnyKey, Strategy, as_bound, wit
 PARTITIONS_DEFAULT = 16
 PARTITIONS_MAX = 65_535
 _ORDINAL_BYTES = 2
-# The default partition's own, so that new lists can be added before it without moving a row.
+# Reserved for the default partition, so that adding lists doesn't change its tokens.
 _DEFAULT_ORDINAL = b"\xff\xff"
 
 
 class HashStrategy(Strategy):
-    """Spreads rows evenly by a 64-bit hash of the whole key; a scan must look everywhere, a single key at one place.
+    """Partition by a 64-bit hash of the whole key. A point lookup reads one partition, and a range scan reads all.
 
-    A range of hashes is split without moving rows of other ranges, unlike with `hash % n`.
+    Unlike with `hash % n`, splitting a partition moves no rows of other partitions.
     """
 
     __slots__ = ("_function",)
@@ -42,6 +42,7 @@ class HashStrategy(Strategy):
 
     @property
     def hash_function(self) -> str:
+        """The name of the hash function."""
         return self._function.name
 
     def _prefix(self, key: PartitionKey) -> bytes:
@@ -57,13 +58,13 @@ class HashStrategy(Strategy):
 
 
 class RangeStrategy(Strategy):
-    """Keeps rows in key order: partition i holds keys from bounds[i - 1] up to, not including, bounds[i]."""
+    """Partition by key order: partition i holds the keys in [bounds[i - 1], bounds[i])."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "range"
 
     def __init__(self, column: str | Sequence[str] = "key", bounds: Sequence[AnyKey] = ()) -> None:
-        """Raises InvalidBoundary unless the bounds ascend and are of one kind."""
+        """Create the strategy. Raises InvalidBoundary unless the bounds are strictly ascending and of one type."""
         keys = [as_bound(bound, 1 if isinstance(column, str) else len(column)) for bound in several("bounds", bounds)]
         for index, (left, right) in enumerate(pairwise(keys)):
             if type(left.value) is not type(right.value):
@@ -91,9 +92,9 @@ class RangeStrategy(Strategy):
 
 
 class ListStrategy(Strategy):
-    """Puts listed values into named partitions; any other value is refused, unless a default is named for it.
+    """Partition by lists of values for the first column. Unlisted values go to `default`, or raise NoPartition.
 
-    The first column decides. New lists go at the end of `partitions`: the order is part of the tokens.
+    Add new lists at the end of `partitions`, because tokens contain the index of the list.
     """
 
     __slots__ = ("names", "_ordinals", "_default")
@@ -106,7 +107,11 @@ class ListStrategy(Strategy):
         *,
         default: str | None = None,
     ) -> None:
-        """Raises NoPartition for no lists, InvalidBoundary for a value in two lists or a name used twice."""
+        """Create the strategy from a mapping of partition names to values.
+
+        Raises NoPartition if there is neither a list nor a default, and InvalidBoundary if a value is in two lists or a
+        name is used twice.
+        """
         if not isinstance(partitions, Mapping | None):
             raise InvalidBoundary(f"partitions {partitions!r}: give a dict of names and their lists of values")
         lists = dict(partitions or {})
@@ -130,7 +135,7 @@ class ListStrategy(Strategy):
         super().__init__(column, [PartitionRange(s, e) for s, e in zip([b"", *starts[1:]], ends)])
 
     def partition_name(self, key: AnyKey) -> str:
-        """Raises NoPartition."""
+        """Return the name of the key's partition. Raises NoPartition."""
         return self.names[self.partition_for_key(key)]
 
     def _prefix(self, key: PartitionKey) -> bytes:
@@ -146,7 +151,7 @@ class ListStrategy(Strategy):
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
         floor, ceiling = (None if key is None else encode(key.first) for key in (low, high))
         if low is not None and high is not None and low.is_composite != high.is_composite:
-            floor = ceiling = None  # keys of two shapes: every list may hold some
+            floor = ceiling = None  # a plain and a composite bound: any list may match
         ordinals = {
             ordinal
             for value, ordinal in self._ordinals.items()
@@ -177,9 +182,9 @@ class ListStrategy(Strategy):
 
 
 class CompositeStrategy(Strategy):
-    """Spreads rows by a hash of the first columns and keeps those of one hash in the order of the others.
+    """Partition by a hash of `hash_columns`, and order the rows of each hash by `range_columns`.
 
-    All rows of a customer lie together, sorted by time, while customers are spread evenly.
+    For example, customers are spread evenly, while each customer's rows are contiguous and sorted by time.
     """
 
     __slots__ = ("_hash_count", "_function")
@@ -240,9 +245,9 @@ class CompositeStrategy(Strategy):
 
 
 class RoundRobinStrategy(Strategy):
-    """Deals writes without a key to all partitions in turn; reading a row back means asking them all.
+    """Distribute keyless writes over the partitions in rotation. A read must query all partitions.
 
-    The turn is kept in memory only: after a restart it begins at `first` again, which costs nothing but evenness.
+    The position in the rotation isn't persisted. After a restart it begins at `first`, which only affects balance.
     """
 
     __slots__ = ("_turns",)
@@ -255,12 +260,12 @@ class RoundRobinStrategy(Strategy):
         self._turns = count(first)
 
     def next_partition(self) -> int:
-        """The number of the partition whose turn it is; every call is a turn."""
+        """Return the index of the next partition and advance the rotation."""
         return next(self._turns) % len(self._ranges)
 
     def next_token(self, row_id: AnyKey) -> bytes:
-        """A token in the partition whose turn it is, made unique by the row's id."""
-        # The first range starts with no bytes at all; eight zeros begin it as well.
+        """Return a token in the next partition, made unique by `row_id`, and advance the rotation."""
+        # The first range starts at the empty token, so pad it to eight bytes like the others.
         return self._starts[self.next_partition()].ljust(8, b"\x00") + as_key(row_id).encoded
 
     def _settings(self) -> dict[str, Any]:
@@ -272,8 +277,8 @@ class RoundRobinStrategy(Strategy):
 
     def _prefix(self, key: PartitionKey) -> bytes:
         raise NoPartition(
-            f"round robin doesn't look at keys, so {key.value!r} may be anywhere: write with next_token(row_id), read "
-            "with scan()"
+            f"round robin ignores keys, so {key.value!r} may be in any partition: write with next_token(row_id) and "
+            "read with scan()"
         )
 
     def scan(
@@ -284,5 +289,5 @@ class RoundRobinStrategy(Strategy):
         low_inclusive: bool = True,
         high_inclusive: bool = False,
     ) -> tuple[PartitionRange, ...]:
-        """Everything, whatever the bounds."""
+        """Return the full token range, regardless of the bounds."""
         return (PartitionRange.full(),)

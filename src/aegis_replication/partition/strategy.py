@@ -1,4 +1,4 @@
-"""What does every strategy answer? Which token a key has, and which token ranges a scan must look at."""
+"""The base class of strategies, which map keys to tokens and scans to token ranges."""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,79 +15,82 @@ AnyKey = PartitionKey | KeyValue
 
 
 class Strategy:
-    """A strategy turns keys into tokens; partitions are always ranges of tokens, so that all else is the same for all.
+    """A mapping from keys to tokens. Partitions are token ranges, so they work alike for all strategies.
 
-    A token is a prefix that the strategy chooses, followed by the encoded key: unique, and ordered within the prefix.
+    A token is a strategy-specific prefix followed by the encoded key. Tokens are unique, and in key order within a
+    prefix.
     """
 
     __slots__ = ("_extractor", "_ranges", "_starts")
-    NAME: ClassVar[str] = ""  # in bytes
+    NAME: ClassVar[str] = ""  # identifies the strategy in its encoding
 
     def __init__(self, columns: str | Sequence[str], ranges: Sequence[PartitionRange]) -> None:
         self._extractor = KeyExtractor(columns)
         self._ranges = tuple(ranges)
         self._starts = [each.start for each in ranges]
 
-    # --- what a strategy says -----------------------------------------------------------------------------------
+    # --- hooks for subclasses ----------------------------------------------------------------------------------------
 
     def _prefix(self, key: PartitionKey) -> bytes:
-        """Equal keys, equal prefixes. May raise NoPartition or UnorderableKey for a key that it can't place."""
+        """Return the key's token prefix, equal for equal keys. May raise NoPartition or UnorderableKey."""
         raise NotImplementedError
 
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
-        """The token ranges that may hold keys of `cut`, the range of encoded keys between the two bounds."""
+        """Return the token ranges that may contain keys of `cut`, the range of encoded keys between the bounds."""
         return [PartitionRange.full()]
 
     def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
-        """The same for composite keys that begin with `values`."""
+        """Return the token ranges that may contain composite keys beginning with `values`."""
         return [PartitionRange.full()]
 
     def check_boundary(self, token: bytes) -> None:
-        """Raises InvalidBoundary where this strategy's ranges can't be cut."""
+        """Raise InvalidBoundary if this strategy doesn't allow a range to start at `token`."""
 
     def split_evenly(self, part: PartitionRange, count: int) -> tuple[PartitionRange, ...]:
-        """`part` in `count` ranges of equal size. Raises InvalidCount, InvalidBoundary."""
+        """Split `part` into `count` ranges of equal size. Raises InvalidCount or InvalidBoundary."""
         return part.split(count)
 
     def _settings(self) -> dict[str, Any]:
-        """What this was made with beside its columns, as plain values; keys in their encoding."""
-        raise NotSupported(f"{type(self).__name__} has no byte form: keep what it is made with, and make it anew")
+        """Return the constructor arguments other than the columns as plain values, with keys encoded."""
+        raise NotSupported(f"{type(self).__name__} can't be serialized: store its arguments and recreate it from them")
 
     @classmethod
     def _from_settings(cls, columns: list[str], settings: dict[str, Any], known: Iterable[HashFunction]) -> Self:
-        """The strategy again; the constructor's errors say what is wrong with the settings."""
+        """Recreate a strategy from its settings, which the constructor validates."""
         raise NotImplementedError
 
-    # --- for everyone -------------------------------------------------------------------------------------------
+    # --- public interface --------------------------------------------------------------------------------------------
 
     @property
     def columns(self) -> tuple[str, ...]:
+        """The names of the key columns."""
         return self._extractor.columns
 
     @property
     def initial_ranges(self) -> tuple[PartitionRange, ...]:
-        """All tokens in ascending order, as they are split before there is any row."""
+        """The ranges of a new partition map. They cover all tokens in ascending order."""
         return self._ranges
 
     @property
     def partition_count(self) -> int:
+        """The number of initial ranges."""
         return len(self._ranges)
 
     def token(self, key: AnyKey) -> bytes:
-        """Where the key stands in the order of all tokens. Raises NoPartition, UnorderableKey."""
+        """Return the key's token. Raises NoPartition or UnorderableKey."""
         key = as_key(key)
         return self._prefix(key) + key.encoded
 
     def key_of(self, row: Mapping[str, Any]) -> PartitionKey:
-        """The row's key. Raises MissingColumn."""
+        """Return the row's key. Raises MissingColumn."""
         return self._extractor.require(row)
 
     def partition_for_key(self, key: AnyKey) -> int:
-        """The number of the initial range that holds the key. Raises NoPartition, UnorderableKey."""
+        """Return the index of the initial range that contains the key. Raises NoPartition or UnorderableKey."""
         return bisect_right(self._starts, self.token(key)) - 1
 
     def partition_for_row(self, row: Mapping[str, Any]) -> int:
-        """Raises MissingColumn, NoPartition, UnorderableKey."""
+        """Return the partition of the row's key. Raises MissingColumn, NoPartition or UnorderableKey."""
         return self.partition_for_key(self.key_of(row))
 
     def scan(
@@ -98,10 +101,10 @@ class Strategy:
         low_inclusive: bool = True,
         high_inclusive: bool = False,
     ) -> tuple[PartitionRange, ...]:
-        """Ascending token ranges outside which no key from `low` to `high` can be; a bound of None is open.
+        """Return ascending token ranges that contain all keys from `low` to `high`. None means unbounded.
 
-        A bound of fewer values than there are columns stands for all keys that begin with them. Empty if no key can be
-        between the two. Raises UnorderableKey.
+        A bound with fewer values than there are columns is a key prefix. If no key can be between the bounds, the
+        result is empty. Raises UnorderableKey.
         """
         count = len(self.columns)
         low_key, high_key = (None if bound is None else as_bound(bound, count) for bound in (low, high))
@@ -110,7 +113,7 @@ class Strategy:
                 return ()
             if _is_short(low_key, count):
                 return self.scan_prefix(*low_key.value)  # type: ignore[misc]  # it is composite
-            # Rows of one key: exact in every strategy.
+            # A point lookup is exact in every strategy.
             try:
                 token = self.token(low_key)
             except NoPartition:
@@ -123,22 +126,22 @@ class Strategy:
         return tuple(self._scan(low_key, high_key, PartitionRange(start, end)))
 
     def scan_prefix(self, *values: KeyValue) -> tuple[PartitionRange, ...]:
-        """Ascending token ranges outside which no composite key that begins with these values can be."""
+        """Return ascending token ranges that contain all composite keys beginning with `values`."""
         if not values:
-            raise UnorderableKey("scan_prefix needs at least one value; scan() without bounds looks at everything")
+            raise UnorderableKey("scan_prefix needs at least one value; use scan() for a full scan")
         prefix = encode_all(values)
         return tuple(self._scan_prefix(values, PartitionRange(prefix, after_composite_prefix(prefix))))
 
     def payload(self, cuts: list[bytes] | None = None) -> Payload:
-        """This strategy, in a map whose ranges after the first begin at `cuts`, as it is encoded."""
+        """Return the serializable form. For a map, `cuts` lists the start of each range except the first."""
         return Payload(self.NAME, list(self.columns), sorted(self._settings().items()), cuts)
 
     def to_bytes(self) -> bytes:
-        """Versioned bytes, equal for equal strategies on every host; `strategy_from_bytes` opens them."""
+        """Return a versioned encoding for `strategy_from_bytes`, identical for equal strategies on every host."""
         return encode(self.payload())
 
     def __eq__(self, other: object) -> bool:
-        """Whether both give every key the same token, and begin with the same ranges."""
+        """Return whether both produce the same tokens and have the same initial ranges."""
         if type(self) is not type(other) or not isinstance(other, Strategy):
             return False
         return self is other or (bool(self.NAME) and self.payload() == other.payload())
@@ -148,7 +151,7 @@ class Strategy:
 
 
 def as_bound(bound: AnyKey, column_count: int) -> PartitionKey:
-    """A bound of keys with so many columns: a single value of several stands for those that begin with it."""
+    """Convert a bound to a key. If there are several columns, a single value becomes a one-value prefix."""
     key = as_key(bound)
     return key if column_count == 1 or key.is_composite else PartitionKey((key.value,))
 
@@ -158,13 +161,13 @@ def _is_short(key: PartitionKey, column_count: int) -> bool:
 
 
 def _after(key: PartitionKey, column_count: int) -> bytes:
-    """The least bytes greater than those of the key, or of all that it stands for."""
+    """Return the exclusive upper bound of a key, or of all keys that begin with a partial key."""
     if _is_short(key, column_count):
         return after_composite_prefix(encode_all(key.value))  # type: ignore[arg-type]  # it is composite
     return key.encoded + b"\x00"
 
 
 def with_prefix(prefix: bytes, cut: PartitionRange) -> PartitionRange:
-    """The tokens that are `prefix` and then an encoded key of `cut`."""
+    """Return the range of tokens that consist of `prefix` followed by an encoded key in `cut`."""
     end = after_prefix(prefix) if cut.end is None else prefix + cut.end
     return PartitionRange(prefix + cut.start, end)
