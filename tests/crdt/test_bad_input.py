@@ -198,7 +198,7 @@ def test_a_cut_must_be_seen_and_rise() -> None:
     with pytest.raises(ContextNotSeen):
         counter.collect(VersionVector({"z": 1}))
     counter.collect(counter.context())
-    with pytest.raises(InvalidArgument, match="below the one before"):
+    with pytest.raises(InvalidArgument, match="must include the previous one"):
         counter.collect(early.context)
     with pytest.raises(ContextTooOld, match="read again"):
         counter.reset(context=early.context)
@@ -235,7 +235,7 @@ def test_a_replica_that_was_away_while_garbage_was_collected_is_refused() -> Non
     here.remove("k", 7)
     here.collect(here.context())
 
-    with pytest.raises(BehindStableCut, match="Start it anew"):
+    with pytest.raises(BehindStableCut, match="Recreate it"):
         here.merge(away)
     with pytest.raises(BehindStableCut):
         away.merge(here)

@@ -377,7 +377,7 @@ def test_a_delta_from_after_a_collection_is_refused_by_a_replica_that_was_away()
     a.remove("x")
     a.collect(a.context())
 
-    with pytest.raises(BehindStableCut, match="Start it anew"):
+    with pytest.raises(BehindStableCut, match="Recreate it"):
         away.merge(a.add("x"))
 
     assert away.to_bytes() == before

@@ -142,7 +142,7 @@ def test_what_is_older_than_all_names_that_are_remembered_is_refused() -> None:
     replica.collect(replica.context())
 
     for old in (delta, away, ORSet("b").add("never asked anybody")):
-        with pytest.raises(BehindStableCut, match=r"Start .* anew"):
+        with pytest.raises(BehindStableCut, match=r"Recreate .* from a copy"):
             replica.merge(old)
     away.add("y")
     with pytest.raises(BehindStableCut, match="away"):
@@ -156,7 +156,7 @@ def test_what_is_older_than_all_names_that_are_remembered_is_refused() -> None:
 @pytest.mark.parametrize(
     ("retired", "reason"),
     [
-        (["a"], "'a' can't be retired here: this replica writes"),
+        (["a"], "'a' can't be retired here: .* own actor id"),
         (["(retired)"], "can't be retired here"),
         (["late"], r"actor 'late' can't be retired at this cut, which has \[\(1, 1\)\] of its dots"),
         (["gap"], "take a cut that has them all"),
@@ -180,16 +180,16 @@ def test_who_may_still_write_is_not_retired(retired: list[str], reason: str) -> 
 
 def test_nobody_gets_the_name_that_stands_for_all_who_left() -> None:
     for use in (lambda: ORSet("(retired)"), lambda: ORSet("a").copy("(retired)")):
-        with pytest.raises(InvalidArgument, match="stands for all retired actors"):
+        with pytest.raises(InvalidArgument, match="reserved for retired actors"):
             use()
 
 
 @pytest.mark.parametrize(
     ("retired", "reason"),
     [
-        ([], "don't lead to the cut"),
-        ([["x", 0, 1]], "don't lead to the cut"),
-        ([["x", 0, 1], ["y", 2, 1]], "don't follow each other"),
+        ([], "inconsistent with the stable cut"),
+        ([["x", 0, 1]], "inconsistent with the stable cut"),
+        ([["x", 0, 1], ["y", 2, 1]], "not contiguous"),
         ([["x", 0, 1], ["x", 1, 1]], "retired twice"),
         ([["a", 0, 1], ["y", 1, 1]], "still have dots of their own"),
         ([["x", 0, 0], ["y", 0, 2]], "give a whole number from 1"),

@@ -146,7 +146,7 @@ def keep_mine_of_equal_stamps(patch: Patch) -> None:
 
 def leave_rounds_open(patch: Patch) -> None:
     """What is counted after a copy left still goes under the dot that somebody may have reset."""
-    patch.setattr(Replica, "_ship", lambda self: None)
+    patch.setattr(Replica, "_close_rounds", lambda self: None)
     patch.setattr(Delta, "store", property(lambda self: self._store))
 
 
@@ -286,16 +286,16 @@ def collect_without_telling(patch: Patch) -> None:
         return made
 
     patch.setattr(Replica, "_emit", emitting)
-    opened = replica._opened
-    patch.setattr(replica, "_opened", lambda other: opened(other)._replace(stable=delta.NOTHING))
+    opened = replica._exported_parts
+    patch.setattr(replica, "_exported_parts", lambda other: opened(other)._replace(stable=delta.NOTHING))
 
 
 def ignore_the_cut_of_a_delta(patch: Patch) -> None:
     """Whole states tell of a collection, deltas don't."""
-    opened = replica._opened
+    opened = replica._exported_parts
     patch.setattr(
         replica,
-        "_opened",
+        "_exported_parts",
         lambda other: opened(other)._replace(**({"stable": delta.NOTHING} if isinstance(other, Delta) else {})),
     )
 
@@ -340,7 +340,7 @@ def retire_to_the_same_dots(patch: Patch) -> None:
 
 
 def order_siblings_by_new_names(patch: Patch) -> None:
-    patch.setattr(fugue.Tree, "_made_as", lambda self, first: first)
+    patch.setattr(fugue.Tree, "_original_dot", lambda self, first: first)
 
 
 def leave_erased_names(patch: Patch) -> None:

@@ -1,4 +1,4 @@
-"""Which replicated data types are there? Types that merge without coordination, useful alone. The public list."""
+"""Conflict-free replicated data types (CRDTs), which merge without coordination and need no cluster."""
 
 from aegis_replication.crdt.counters import BoundedCounter, GCounter, PNCounter, ResettableCounter
 from aegis_replication.crdt.delta import Delta
@@ -35,7 +35,7 @@ __all__ = [
     # sequences
     "List",
     "Text",
-    # what all of them share
+    # common to all types
     "Replica",
     "Delta",
     "CausalContext",

@@ -1,4 +1,4 @@
-"""How is counted on all replicas at once? Counters: growing, signed, resettable, and bounded by escrow."""
+"""Grow-only, signed, resettable and bounded (escrow) counters."""
 
 import operator
 from collections import Counter
@@ -17,70 +17,81 @@ from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count
 
 
 class GCounter(Replica):
-    """Counts up. Each actor keeps its total under its latest dot; the value is the sum of the highest per actor."""
+    """A grow-only counter. Each actor stores its total under its latest dot, and the value is the sum of the totals."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "GCounter"
     IS_RESETTABLE: ClassVar[bool] = False
 
     def increment(self, by: int = 1) -> Delta:
+        """Add the positive integer `by` and return the delta."""
         by = count(by, "increment", least=1)
         old = own_dot(self)
         total = count(self._store.get(old, 0) + by, "total")
         return replace_own(self, old, total)
 
     def value(self) -> int:
+        """Return the sum of all increments."""
         return sum(latest(self._store).values())
 
     def node_value(self, actor: str | int) -> int:
-        """What one actor has counted."""
+        """Return the sum of one actor's increments."""
         total = latest(self._store).get(actor_id(actor), 0)
         return int(total)
 
     @staticmethod
     def read_payload(plain: Any) -> int:
+        """Validate a decoded payload and return its stored form."""
         return count(plain, "total")
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
-        """Equal, or one was folded."""
+        """Join two payloads of one dot. For a retired dot, the larger (compacted) total wins."""
         return max(mine, theirs) if dot[0] == RETIRED else super().resolve(dot, mine, theirs)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Compact the totals of retired actors and return the number of entries removed."""
         return fold_retired(store, cut, operator.add)
 
 
 class PNCounter(Replica):
-    """Counts up and down: two totals per actor."""
+    """A counter that supports increments and decrements, stored as two totals per actor."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "PNCounter"
     IS_RESETTABLE: ClassVar[bool] = False
 
     def increment(self, by: int = 1) -> Delta:
+        """Add the positive integer `by` and return the delta."""
         return self._change(count(by, "increment", least=1), 0)
 
     def decrement(self, by: int = 1) -> Delta:
+        """Subtract the positive integer `by` and return the delta."""
         return self._change(0, count(by, "decrement", least=1))
 
     def value(self) -> int:
+        """Return all increments minus all decrements."""
         return sum(plus - minus for plus, minus in latest(self._store).values())
 
     def node_value(self, actor: str | int) -> int:
+        """Return one actor's increments minus its decrements."""
         plus, minus = latest(self._store).get(actor_id(actor), (0, 0))
         return int(plus - minus)
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[int, int]:
+        """Validate a decoded payload and return its stored form."""
         return read_pair(plain)
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
+        """Join two payloads of one dot. For a retired dot, the larger (compacted) total wins."""
         return larger(dot, mine, theirs) if dot[0] == RETIRED else super().resolve(dot, mine, theirs)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Compact the totals of retired actors and return the number of entries removed."""
         return fold_retired(store, cut, lambda one, other: (one[0] + other[0], one[1] + other[1]))
 
     def _change(self, plus: int, minus: int) -> Delta:
@@ -90,42 +101,49 @@ class PNCounter(Replica):
 
 
 class ResettableCounter(Replica):
-    """Counts up and down, and can be reset exactly: a reset takes what it saw, and nothing counted beside it.
+    """A signed counter with an observed reset: concurrent increments and decrements survive a reset.
 
-    Changes share one dot until a copy of it leaves; `collect` folds the dots below a stable cut into one.
+    Updates share one dot until a delta, state or context is exported. `collect` compacts the dots in a stable cut into
+    one.
     """
 
     __slots__ = ("_round",)
     NAME: ClassVar[str] = "ResettableCounter"
 
     def increment(self, by: int = 1) -> Delta:
+        """Add the positive integer `by` and return the delta."""
         return self._change(count(by, "increment", least=1), 0)
 
     def decrement(self, by: int = 1) -> Delta:
+        """Subtract the positive integer `by` and return the delta."""
         return self._change(0, count(by, "decrement", least=1))
 
     def reset(self, *, context: CausalContext | None = None) -> Delta:
-        """Back to 0; with a read context, without what that client had not read."""
+        """Undo all observed updates, or only those in the read `context`, and return the delta."""
         return self._take(self._observed(self._store, context))
 
     def value(self) -> int:
+        """Return the sum of the updates that have not been reset."""
         return net(self._store)
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
+        """Return the later of two totals of one dot."""
         return larger(dot, mine, theirs)
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[int, int]:
+        """Validate a decoded payload and return its stored form."""
         return read_pair(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Compact the totals in the stable cut and return the number of entries removed."""
         return fold(store, cut)
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._begin(store, context, stable, settings)
-        # Where the next change is counted, while it is open and not reset.
+        # The round that receives the next update, unless it has been closed or reset.
         self._round: Round | None = None
 
     def _change(self, plus: int, minus: int) -> Delta:
@@ -141,14 +159,14 @@ class ResettableCounter(Replica):
 
 
 Row: TypeAlias = tuple[int, int, tuple[tuple[str, int], ...]]
-"""What one actor has made, spent and handed to others, in total."""
+"""One actor's total increments, total decrements and total transfers per recipient."""
 
 
 class BoundedCounter(Replica):
-    """Never falls below its bound, without asking anyone: each replica spends only rights that it holds.
+    """An escrow counter that never falls below `bound` and needs no coordination (Balegas et al. 2015).
 
-    Incrementing makes rights, decrementing spends them, `transfer` hands them on (Balegas et al. 2015). All replicas
-    must be made with the same bound.
+    An increment creates rights, a decrement consumes them, and `transfer` moves them to another replica. A replica can
+    only consume its own rights. All replicas must have the same bound.
     """
 
     __slots__ = ()
@@ -160,16 +178,23 @@ class BoundedCounter(Replica):
         self._settings = self.read_settings(bound)
 
     def increment(self, by: int = 1) -> Delta:
+        """Add the positive integer `by`, gain as many rights, and return the delta."""
         return self._change(plus=count(by, "increment", least=1))
 
     def decrement(self, by: int = 1) -> Delta:
-        """InsufficientRights: this replica doesn't hold that many; others may."""
+        """Subtract the positive integer `by` and return the delta.
+
+        Raises InsufficientRights if this replica holds fewer rights, even if other replicas hold enough.
+        """
         by = count(by, "decrement", least=1)
         self._require_rights(by)
         return self._change(minus=by)
 
     def transfer(self, to: str | int, amount: int) -> Delta:
-        """Hands rights to another replica, which can spend them once it has merged this."""
+        """Transfer rights to replica `to`, which can use them after merging the returned delta.
+
+        Raises InsufficientRights if this replica holds fewer than `amount`.
+        """
         to = actor_id(to)
         if to == self._actor:
             raise InvalidArgument(f"{to!r} can't transfer to itself: name another replica")
@@ -178,7 +203,7 @@ class BoundedCounter(Replica):
         return self._change(transfer=(to, amount))
 
     def rights(self, actor: str | int | None = None) -> int:
-        """How much an actor (by default this replica) may still take, as far as is known here."""
+        """Return the rights of `actor` (by default this replica), according to the local state."""
         name = self._actor if actor is None else actor_id(actor)
         held = 0
         rows: dict[str | Dot, Row] = latest(self._store)
@@ -189,16 +214,19 @@ class BoundedCounter(Replica):
         return held
 
     def value(self) -> int:
+        """Return the bound plus all increments minus all decrements."""
         rows: dict[str | Dot, Row] = latest(self._store)
         return self.bound + sum(plus - minus for plus, minus, _ in rows.values())
 
     @property
     def bound(self) -> int:
+        """The lower bound, which is also the initial value."""
         bound: int = self._settings
         return bound
 
     @classmethod
     def read_settings(cls, plain: Any) -> int:
+        """Validate and return the bound."""
         number = whole_number(plain)
         if number is not None and abs(number) <= COUNT_MAX:
             return number
@@ -206,20 +234,24 @@ class BoundedCounter(Replica):
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
+        """Join two payloads of one dot. For a retired dot, the larger (compacted) total wins."""
         if dot[0] != RETIRED:
             return super().resolve(dot, mine, theirs)
         return max(mine, theirs, key=lambda row: (row[0] + row[1] + sum(amount for _, amount in row[2]), row))
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
-        return fold_retired(store, cut, _both_rows)
+        """Compact the totals of retired actors and return the number of entries removed."""
+        return fold_retired(store, cut, _sum_rows)
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
+        """Return the serializable form of a payload."""
         return [payload[0], payload[1], payload[2]]
 
     @staticmethod
     def read_payload(plain: Any) -> Row:
+        """Validate a decoded payload and return its stored form."""
         plus, minus, transfers = plain
         sent = tuple((actor_id(target), count(amount, least=1)) for target, amount in transfers)
         if sent != tuple(sorted(dict(sent).items())):
@@ -241,25 +273,25 @@ class BoundedCounter(Replica):
         return replace_own(self, old, row)
 
 
-def _both_rows(one: Row, other: Row) -> Row:
+def _sum_rows(one: Row, other: Row) -> Row:
     sent = Counter(dict(one[2])) + Counter(dict(other[2]))
     return one[0] + other[0], one[1] + other[1], tuple(sorted(sent.items()))
 
 
-# --- totals per actor: of an actor's dots the latest counts, which replaced the others -------------------------------
+# --- totals per actor: the latest dot supersedes the earlier ones ----------------------------------------------------
 
 
 def latest(store: Store) -> dict[str | Dot, Any]:
-    """Each actor's payload under its highest dot. There are more of one actor only while deltas are missing.
+    """Return the payload of each actor's highest dot. Dots of retired actors are returned individually.
 
-    Those of retired actors count one by one.
+    An active actor has several dots only while deltas are missing.
     """
     # A later number replaces an earlier.
     return {dot[0] if dot[0] != RETIRED else dot: store[dot] for dot in sorted(store)}
 
 
 def own_dot(counter: Replica) -> Dot | None:
-    """The dot of this replica's total, if it has counted."""
+    """Return the dot of this replica's total, or None if it has none."""
     actor = counter.actor
     if actor is None:
         return None
@@ -268,7 +300,7 @@ def own_dot(counter: Replica) -> Dot | None:
 
 
 def fold_retired(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any]) -> int:
-    """One total in place of those of all retired actors. All replicas take the highest dot, as in `fold`."""
+    """Compact retired actors' totals under the highest dot, as `fold` does. Return the number of entries removed."""
     below = sorted(dot for dot in store if dot[0] == RETIRED and dot in cut)
     for one, other in pairwise(below):
         store[other] = add(store.pop(one), store[other])
@@ -276,14 +308,15 @@ def fold_retired(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any
 
 
 def replace_own(counter: Replica, old: Dot | None, total: Any) -> Delta:
+    """Store this replica's total under a new dot that supersedes `old`, and return the delta."""
     return counter._put(total, () if old is None else (old,))
 
 
-# --- dots that only rise ---------------------------------------------------------------------------------------------
+# --- dots with monotonic payloads ------------------------------------------------------------------------------------
 
 
 def larger(dot: Dot, mine: Any, theirs: Any) -> Any:
-    """Of two totals of one dot the later, which is at least the other in each part."""
+    """Return the pair of totals that dominates the other. Raises ActorReused if neither does."""
     if mine == theirs or (mine[0] >= theirs[0] and mine[1] >= theirs[1]):
         return mine
     if theirs[0] >= mine[0] and theirs[1] >= mine[1]:
@@ -292,12 +325,15 @@ def larger(dot: Dot, mine: Any, theirs: Any) -> Any:
 
 
 def net(leaf: Store) -> int:
-    """What was counted up less what was counted down."""
+    """Return the increments minus the decrements in a leaf."""
     return int(sum(plus - minus for plus, minus in leaf.values()))
 
 
 def fold(store: Store, cut: CausalContext) -> int:
-    """One dot in place of all below the cut. All replicas take the highest, so folded and not folded states join."""
+    """Compact the dots in the cut into one and return the number of entries removed.
+
+    Every replica keeps the highest dot, so compacted and uncompacted states join correctly.
+    """
     below = sorted(dot for dot in store if dot in cut)
     if len(below) < 2:
         return 0
@@ -309,5 +345,6 @@ def fold(store: Store, cut: CausalContext) -> int:
 
 
 def read_pair(plain: Any) -> tuple[int, int]:
+    """Validate a decoded pair of increment and decrement totals."""
     plus, minus = plain
     return count(plus, "total"), count(minus, "total")

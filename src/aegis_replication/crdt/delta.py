@@ -1,4 +1,4 @@
-"""What travels between replicas? A delta: a small state, joined anywhere, in any order, any number of times."""
+"""Deltas: partial states whose join is commutative, associative and idempotent."""
 
 import hashlib
 from collections.abc import Collection
@@ -15,63 +15,65 @@ from aegis_replication.errors import MergeMismatch
 from aegis_replication.vector_clock import Dot, VersionVector
 
 NOTHING: CausalContext = VersionVector()
-"""The context that has seen nothing. Never changed."""
+"""The empty causal context. Must not be mutated."""
 
 
 class Round:
-    """The one dot that a counter's changes share until any of them is shipped.
+    """A series of counter updates that share one dot.
 
-    Once a copy is out, somebody may reset what it saw; what is counted later must not go with it. So shipping closes.
+    Exporting any of them closes the round: another replica may then reset the dot, and later updates must survive that.
     """
 
     __slots__ = ("dot", "fragment", "is_open")
 
     def __init__(self, dot: Dot, fragment: Store) -> None:
         self.dot = dot
-        # What the round's deltas hold: one object for all of them, so that each tells the whole round when shipped.
+        # The store shared by all deltas of the round, so that each contains the whole round when exported.
         self.fragment = fragment
-        # Only falls.
+        # A closed round never reopens.
         self.is_open = True
 
 
 class Delta(msgspec.Struct, eq=False, gc=False):
-    """A state on its own: what one change did, or several joined, or what a peer lacks."""
+    """A partial state: the result of one update, a join of deltas, or the part of a state that a peer lacks."""
 
-    # Every change makes one, so msgspec does it, in C. Nothing here changes but the context, once.
+    # A Struct, because every update creates a delta and msgspec does so in C. Only `_context` is reassigned, once.
     kind: type[Kind]
-    # Never changed, but by the open round whose fragment it holds.
+    # Mutated only by the open round that owns the fragment.
     _store: Store
-    # Made at the first use: most deltas are only passed on. None: the dots of the store, and those `_gone`.
+    # Computed lazily, since most deltas are only forwarded. None means the dots of the store plus `_gone`.
     _context: CausalContext | None = None
     settings: Any = None
-    # The last cut that was collected where this was made. Who joins it collects that first: a write on ground that
-    # was cleared here says nothing of what was cleared.
+    # The sender's last stable cut. The receiver collects up to it first, because a write made after garbage collection
+    # doesn't mention the collected entries.
     stable: CausalContext = NOTHING
-    # The retirements that were remembered there.
+    # The sender's retirement records.
     retired: tuple[Retired, ...] = ()
     _gone: Collection[Dot] = ()
     _round: Round | None = None
 
     @property
     def store(self) -> Store:
+        """The dot store. Accessing it closes the delta's counter round, if any."""
         if self._round is not None:
             self._round.is_open = False
         return self._store
 
     @property
     def context(self) -> CausalContext:
+        """The causal context: the dots that this delta adds or removes."""
         if self._context is None:
-            standing = kernel.live(self.kind, self._store)
-            self._context = standing.merge(VersionVector.of(self._gone)) if self._gone else standing
+            live_dots = kernel.live(self.kind, self._store)
+            self._context = live_dots.merge(VersionVector.of(self._gone)) if self._gone else live_dots
         return self._context
 
     @property
     def is_empty(self) -> bool:
-        """Does it say nothing at all?"""
+        """Whether the delta has no entries and an empty context."""
         return not self.context and kernel.is_empty(self.kind, self._store)
 
     def join(self, other: "Delta") -> "Delta":
-        """Both in one: a buffer of deltas for a peer is their join."""
+        """Return a delta equivalent to merging both. Use it to buffer the deltas for a peer."""
         require_same(self.kind, self.settings, other.kind, other.settings)
         mine, theirs = self.parts(), other.parts()
         if level(mine.stable) < level(theirs.stable):
@@ -85,10 +87,11 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         return Delta.of_parts(self.kind, merged)
 
     def parts(self) -> Parts:
+        """Return the components of the delta, without copying them."""
         return Parts(self.settings, self.store, self.context, self.stable, self.retired)
 
     def decompose(self) -> list["Delta"]:
-        """The smallest deltas whose join this is: one per entry, one per run of dots whose entries are gone."""
+        """Split into minimal deltas whose join is this delta: one per entry and one per run of removed dots."""
         store, gone, result = self.store, self.context, list[Delta]()
         for part, (actor, number), extent in kernel.parts(self.kind, store):
             seen = VersionVector.of_runs([(actor, number, number + extent - 1)] if actor else [])
@@ -100,49 +103,52 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         return result
 
     def delta(self, context: CausalContext) -> "Delta":
-        """What a peer that has seen `context` lacks; joining it brings that peer exactly level.
+        """Return the part of this delta that a peer with causal context `context` lacks.
 
-        The context of the answer leaves out what the peer has seen and still counts, and only that: so the peer drops
-        what was removed here, without a word about each entry that stands.
+        The result's context omits exactly the live dots that the peer has seen. The peer thus applies all removals
+        without receiving the unchanged entries.
         """
         if not context:
-            return self  # it lacks everything
-        context = Renaming(self.retired).context(context)  # a peer that has not renamed yet asks by the old names
+            return self  # the peer lacks everything
+        context = Renaming(self.retired).context(context)  # the peer may still use the names of retired actors
         store = kernel.since(self.kind, self.store, context)
-        standing = kernel.live(self.kind, self.store).minus(kernel.live(self.kind, store)).meet(context)
-        return self._with(store, self.context.minus(standing))
+        live_dots = kernel.live(self.kind, self.store).minus(kernel.live(self.kind, store)).meet(context)
+        return self._with(store, self.context.minus(live_dots))
 
     def to_bytes(self) -> bytes:
+        """Return the canonical encoding: equal states have equal bytes."""
         return encode(self.kind, self.parts())
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
-        """A delta (or a whole state) of whatever type it is."""
+        """Decode a delta or a full state of any type."""
         return cls.of_parts(*decode_any(encoded))
 
     @classmethod
     def of_parts(cls, kind: type[Kind], parts: Parts) -> Self:
+        """Create a delta of type `kind` from its components."""
         settings, store, context, stable, retired = parts
         return cls(kind, store, context, settings=settings, stable=stable, retired=retired)
 
     def digest(self) -> bytes:
-        """16 bytes, the same for equal states."""
+        """Return a 16-byte hash that is equal for equal states."""
         return hashlib.blake2b(self.to_bytes(), digest_size=16).digest()
 
     def _with(self, store: Store, context: CausalContext) -> "Delta":
-        """Another one made on the same ground."""
+        """Return a delta with the same type, settings, stable cut and retirements."""
         return Delta.of_parts(self.kind, Parts(self.settings, store, context, self.stable, self.retired))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()
 
-    __hash__ = None  # type: ignore[assignment]  # digest() is the key
+    __hash__ = None  # type: ignore[assignment]  # use digest() as a key
 
     def __repr__(self) -> str:
         return f"Delta({self.kind.NAME}, {self._store!r}, {self.context!r})"
 
 
 def require_same(kind: type[Kind], settings: Any, other_kind: type[Kind], other_settings: Any) -> None:
+    """Raise MergeMismatch unless the types and the settings are equal."""
     if kind.NAME != other_kind.NAME:
         raise MergeMismatch(f"a {other_kind.NAME} can't be merged into a {kind.NAME}")
     if settings != other_settings:

@@ -1,4 +1,4 @@
-"""How does a state look as bytes? The same for equal states, on every host; a newer version is refused."""
+"""The canonical, platform-independent encoding of states and deltas. Newer format versions are rejected."""
 
 from typing import Any, NamedTuple
 
@@ -13,17 +13,17 @@ DEPTH_MAX = 64
 
 
 class Parts(NamedTuple):
-    """What is in the bytes of a state or a delta."""
+    """The components of a state or a delta."""
 
-    settings: Any  # what all replicas of one object share from the start, such as a counter's bound
+    settings: Any  # fixed and equal on all replicas, such as a counter's bound
     store: Store
     context: CausalContext
     stable: CausalContext  # the last cut of a garbage collection
-    retired: tuple[Retired, ...] = ()  # the latest, as long as somebody may not have heard of them
+    retired: tuple[Retired, ...] = ()  # recent retirements, kept until every replica has applied them
 
 
 def encode(kind: type[Kind], state: Parts) -> bytes:
-    """[settings, actors, context, store, stable(, retired)]; dots name their actor by its place among the sorted."""
+    """Encode [settings, actors, context, store, stable(, retired)]. Dots refer to the sorted actors by index."""
     actors = sorted(
         {actor for (actor, _), _ in entries(kind, state.store)}.union(state.context.actors, state.stable.actors)
     )
@@ -40,12 +40,12 @@ def encode(kind: type[Kind], state: Parts) -> bytes:
 
 
 def decode(kind: type[Kind], encoded: bytes) -> Parts:
-    """UndecodableBytes: not a state of this kind. IncompatibleVersion: written by a newer program."""
+    """Decode a state of type `kind`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
     return unpack(kind.NAME, encoded, lambda body: _read_body(kind, body))
 
 
 def decode_any(encoded: bytes) -> tuple[type[Kind], Parts]:
-    """The same of whatever type it is."""
+    """Decode a state of any type and return its type and components."""
     name, body = open_envelope(encoded)
     kind = kind_named(name)
     return kind, checked(name, body, lambda body: _read_body(kind, body))
@@ -105,7 +105,7 @@ def _read_retired(rest: list[Any], stable: CausalContext) -> tuple[Retired, ...]
     (plain,) = rest
     retired = read_retired(plain)
     if not retired or retired[-1].after != stable.highest(RETIRED):
-        raise InvalidArgument(f"retirements {plain!r} don't lead to the cut {stable!r}")
+        raise InvalidArgument(f"retirements {plain!r} are inconsistent with the stable cut {stable!r}")
     return retired
 
 
@@ -133,7 +133,7 @@ def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalCont
     for name, plain_key, child in body:
         below = kind_named(name)
         if not below.IS_RESETTABLE:
-            raise InvalidArgument(f"a {name} can't stand in a map")
+            raise InvalidArgument(f"a {name} can't be nested in a map")
         store[name, read_key(plain_key)] = _read_store(below, child, actors, seen, depth - 1)
     return store
 
@@ -141,7 +141,7 @@ def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalCont
 def _read_leaf(kind: type[Kind], body: Any, actors: list[str], seen: CausalContext) -> Store:
     leaf: Store = {}
     if type(body) is not list or len(body) % 3:
-        raise InvalidArgument("dots come as triples of actor, number and payload")
+        raise InvalidArgument("entries must be triples of actor, number and payload")
     for place, number, plain in zip(body[::3], body[1::3], body[2::3]):
         dot = (actors[count(place)], count(number, least=1))
         payload = kind.read_payload(plain)

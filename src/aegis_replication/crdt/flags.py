@@ -1,4 +1,4 @@
-"""Is it on, when one switched it on and another off at once? Flags: enable wins, or disable wins."""
+"""Enable-wins and disable-wins flags."""
 
 from typing import Any, ClassVar
 
@@ -9,19 +9,21 @@ from aegis_replication.errors import InvalidArgument
 
 
 class EWFlag(Replica):
-    """Off at first. Of an enable and a disable that did not know each other, the enable counts."""
+    """A flag, initially disabled, in which an enable wins over a concurrent disable."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "EWFlag"
 
     def enable(self, *, context: CausalContext | None = None) -> Delta:
+        """Enable the flag, superseding the observed updates or those in the read `context`. Return the delta."""
         return self._put(True, self._observed(self._store, context))
 
     def disable(self, *, context: CausalContext | None = None) -> Delta:
-        """Takes back the enables that were seen."""
+        """Remove the observed enables, or only those in the read `context`, and return the delta."""
         return self._take(self._observed(self._store, context))
 
     def value(self) -> bool:
+        """Return whether the flag is enabled."""
         return bool(self._store)
 
     def __bool__(self) -> bool:
@@ -29,23 +31,27 @@ class EWFlag(Replica):
 
     @staticmethod
     def read_payload(plain: Any) -> bool:
+        """Validate a decoded payload and return its stored form."""
         return read_bool(plain)
 
 
 class DWFlag(EWFlag):
-    """Off at first. Of an enable and a disable that did not know each other, the disable counts."""
+    """A flag, initially disabled, in which a disable wins over a concurrent enable."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "DWFlag"
 
     def disable(self, *, context: CausalContext | None = None) -> Delta:
+        """Disable the flag, overriding concurrent enables, and return the delta."""
         return self._put(False, self._observed(self._store, context))
 
     def value(self) -> bool:
+        """Return whether the flag is enabled."""
         return bool(self._store) and all(self._store.values())
 
 
 def read_bool(plain: Any) -> bool:
+    """Validate a decoded Boolean payload."""
     if type(plain) is bool:
         return plain
     raise InvalidArgument(f"payload {plain!r}: true or false expected")

@@ -1,11 +1,11 @@
-"""In which order do all replicas put what was inserted at once? The tree of Fugue (Weidner, Kleppmann 2023).
+"""The Fugue tree (Weidner and Kleppmann 2023), which orders concurrent inserts identically on all replicas.
 
-Each element is a node with a parent and a side; the order is the walk: left children, the node, right children, and
-siblings by their dots. What two people type at one place is never mixed. An insert is a *run*: its first element
-hangs on the parent, each further one is the right child of the one before.
+Each element is a left or right child of its parent. The sequence is the in-order traversal, with siblings ordered by
+dot, so concurrent inserts at one position don't interleave. An insert is a *run*: its first element is a child of the
+parent, and each further element is the right child of the previous one.
 
-Unlike in the paper a new element never hangs on a deleted one: it stands between two visible neighbours, and hangs on
-the right of the first or on the left of the second. So what was deleted long ago gets no new children, and may go.
+Unlike in the paper, a new element is never attached to a tombstone. It becomes a right child of its visible left
+neighbour or a left child of its visible right neighbour. Stable tombstones thus gain no children and can be collected.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -22,7 +22,7 @@ LEFT: Final = 0
 RIGHT: Final = 1
 
 Content: TypeAlias = Any
-"""A str or a tuple of kept values: what has a length and slices."""
+"""The content of a run: a str or a tuple of frozen values."""
 
 
 class Run(NamedTuple):
@@ -31,31 +31,31 @@ class Run(NamedTuple):
     parent: Dot
     side: int
     content: Content
-    # The dot that it was made under, if it was renamed since: siblings keep their order.
+    # The original dot, if its actor was retired. Preserves the order of siblings.
     first: Dot | None = None
 
 
 class Erase(NamedTuple):
-    """A delete, kept under a dot of its own: runs (actor, first, last) of elements."""
+    """A delete, stored under its own dot. `targets` are the deleted elements as runs (actor, first, last)."""
 
     targets: tuple[tuple[str, int, int], ...]
 
 
 class Tree:
-    """What a store says, ready to be walked. Made anew after a merge, kept up to date by local changes."""
+    """A traversable index of a store. It is rebuilt after a merge and updated in place by local inserts."""
 
-    __slots__ = ("_store", "_firsts", "_erased", "_children", "_hung", "_right_of")
+    __slots__ = ("_store", "_firsts", "_erased", "_children", "_branch_offsets", "_right_of")
 
     def __init__(self, store: Store) -> None:
         self._store = store
         # Actor -> the first numbers of its runs, sorted.
         self._firsts: dict[str, list[int]] = {}
         self._erased: dict[str, Runs] = {}
-        # (element, side) -> the runs that hang there, sorted; without each run's own next element.
+        # (element, side) -> its child runs, sorted. Excludes the next element of the same run.
         self._children: dict[tuple[Dot, int], list[Dot]] = {}
-        # Run -> the offsets of its elements on which something hung when the tree was built, sorted.
-        self._hung: dict[Dot, list[int]] = {}
-        # Element -> one that it is in the right subtree of, if that is known: who types backwards climbs no chain.
+        # Run -> the sorted offsets of its elements that had children when the tree was built.
+        self._branch_offsets: dict[Dot, list[int]] = {}
+        # Element -> a known ancestor whose right subtree contains it. Avoids a long climb when typing backwards.
         self._right_of: dict[Dot, Dot] = {}
 
     def build(self, context: CausalContext) -> Iterator[None]:
@@ -77,13 +77,13 @@ class Tree:
             yield
         for (parent, _), siblings in self._children.items():
             if len(siblings) > 1:
-                siblings.sort(key=self._made_as)
+                siblings.sort(key=self._original_dot)
             if (run := self.run_of(parent)) is not None:
-                insort(self._hung.setdefault(run, []), parent[1] - run[1])
+                insort(self._branch_offsets.setdefault(run, []), parent[1] - run[1])
             yield
 
     def run_of(self, dot: Dot) -> Dot | None:
-        """The first dot of the run that the element is in."""
+        """Return the first dot of the run that contains the element, or None."""
         firsts = self._firsts.get(dot[0])
         if not firsts or (at := bisect_right(firsts, dot[1])) == 0:
             return None
@@ -91,20 +91,20 @@ class Tree:
         return first if dot[1] < first[1] + len(self._store[first].content) else None
 
     def place_between(self, left: Dot, right: Dot | None) -> tuple[Dot, int]:
-        """Where a new element hangs so that it stands between these visible neighbours."""
+        """Return the parent and side for a new element between two visible neighbours."""
         if right is not None and (self._right_of.get(right) == left or self._is_right_of(right, left)):
             return right, LEFT
         return left, RIGHT
 
     def insert(self, dot: Dot, run: Run, left: Dot) -> None:
-        """A new run of this replica, which stands behind the visible element `left`."""
-        self._firsts.setdefault(dot[0], []).append(dot[1])  # own numbers only rise
+        """Add a local run that follows the visible element `left`."""
+        self._firsts.setdefault(dot[0], []).append(dot[1])  # local dot numbers are increasing
         siblings = self._children.setdefault((run.parent, run.side), [])
-        siblings.insert(bisect_left(siblings, dot, key=self._made_as), dot)
-        self._right_of[dot] = left  # wherever it hangs: between `left` and the next is always in the right subtree
+        siblings.insert(bisect_left(siblings, dot, key=self._original_dot), dot)
+        self._right_of[dot] = left  # whatever its parent, the run is in the right subtree of `left`
 
     def has_children(self, first: Dot) -> bool:
-        """Does anything hang on the run's elements?"""
+        """Return whether another run is attached to any element of this run."""
         actor, number = first
         return any(
             ((actor, number + offset), side) in self._children
@@ -113,16 +113,16 @@ class Tree:
         )
 
     def visible(self, first: Dot, start: int, after: int) -> Iterator[tuple[int, int]]:
-        """The stretches of elements [start, after) of a run that are not deleted, as offsets."""
+        """Yield the offset ranges within [start, after) of a run that are not deleted."""
         actor, number = first
         stretch = [(number + start, number + after - 1)]
         for low, high in run_sets.difference(stretch, self._near(actor, number + start, number + after)):
             yield low - number, high - number + 1
 
     def walk(self) -> Iterator[tuple[Dot, int, int]]:
-        """All elements in order, as stretches (run, start, after), deleted ones included. Once, after `build`."""
-        hung, self._hung = self._hung, {}
-        # What is left to do, the next on top: (run, start, after), or with after = -1 the rest of the run's subtree.
+        """Yield all elements in order as (run, start, after), including tombstones. Call once, after `build`."""
+        branch_offsets, self._branch_offsets = self._branch_offsets, {}
+        # Pending ranges (run, start, after). An `after` of -1 means the rest of the run's subtree.
         stack: list[tuple[Dot, int, int]] = [(dot, 0, -1) for dot in reversed(self._children.get((ROOT, RIGHT), []))]
         while stack:
             first, start, after = stack.pop()
@@ -130,7 +130,7 @@ class Tree:
                 yield first, start, after
                 continue
             length = len(self._store[first].content)
-            offsets = hung.get(first, [])
+            offsets = branch_offsets.get(first, [])
             at = bisect_left(offsets, start)
             stop = offsets[at] if at < len(offsets) else length
             if stop > start:
@@ -139,16 +139,16 @@ class Tree:
                 stack += reversed(self._around(first, stop, length))
 
     def _around(self, first: Dot, offset: int, length: int) -> list[tuple[Dot, int, int]]:
-        """One element with its children: left ones, itself, right ones, of which the rest of its run may be one."""
+        """Return an element's left children, the element, and its right children, including the rest of its run."""
         actor, number = first
         element = (actor, number + offset)
         result = [(dot, 0, -1) for dot in self._children.get((element, LEFT), [])]
         result.append((first, offset, offset + 1))
-        made_by, made_as = self._made_as(first)
+        made_by, made_as = self._original_dot(first)
         follower = (made_by, made_as + offset + 1)
         is_followed = offset + 1 < length
         for dot in self._children.get((element, RIGHT), []):
-            if is_followed and self._made_as(dot) > follower:
+            if is_followed and self._original_dot(dot) > follower:
                 result.append((first, offset + 1, -1))
                 is_followed = False
             result.append((dot, 0, -1))
@@ -156,18 +156,18 @@ class Tree:
             result.append((first, offset + 1, -1))
         return result
 
-    def _made_as(self, first: Dot) -> Dot:
-        """The dot that orders a run among its siblings."""
+    def _original_dot(self, first: Dot) -> Dot:
+        """Return the original dot of a run, which orders it among its siblings."""
         return self._store[first].first or first
 
     def _place(self, run: Run, context: CausalContext) -> tuple[Dot, int] | None:
-        """Where the run hangs; None: its parent has not come yet, so it isn't shown."""
+        """Return the run's parent and side. If the parent hasn't arrived, return None, which hides the run."""
         if run.parent == ROOT or self.run_of(run.parent) is not None:
             return run.parent, run.side
-        return (ROOT, RIGHT) if run.parent in context else None  # the parent was reset away: kept, at the end
+        return (ROOT, RIGHT) if run.parent in context else None  # a reset removed the parent: attach to the root
 
     def _is_right_of(self, right: Dot, left: Dot) -> bool:
-        """Is `right` in the right subtree of `left`? Climbs run by run."""
+        """Return whether `right` is in the right subtree of `left`, climbing one run at a time."""
         if (left, RIGHT) not in self._children and not self._is_followed(left):
             return False
         node = right
@@ -187,7 +187,7 @@ class Tree:
         return left == ROOT
 
     def _is_followed(self, element: Dot) -> bool:
-        """Is there a next element of its run?"""
+        """Return whether the element has a successor in its run."""
         first = self.run_of(element)
         return first is not None and element[1] + 1 < first[1] + len(self._store[first].content)
 

@@ -1,11 +1,13 @@
-"""How do states join, come apart and tell what another lacks? The one kernel below all types: dots, stores, context.
+"""Dot stores and the operations that all types share: join, decomposition and difference.
 
-A *state* is a store of dots (one per write that still counts) and a context (all dots that were ever seen). A dot in
-the context and not in the store was overwritten or removed: so no tombstones. Join keeps what both stores have, and
-what one has and the other has never seen (Almeida, Shoker, Baquero 2018). A delta is a small state of the same kind.
+A *state* is a dot store (one dot per live write) and a causal context (all dots ever seen). A dot that is in the
+context but not in the store was overwritten or removed, so no tombstone is needed. A join keeps the dots in both
+stores, and those in one store that the other state has never seen (Almeida, Shoker and Baquero 2018). A delta is a
+small state of the same type.
 
-Stores have three shapes. FUN: dot -> payload. MAP: key -> leaf, a leaf being dot -> payload; leaves are shared between
-states and never changed. FIELDS: (kind, key) -> a store of that kind, owned; an empty one counts as absent.
+Stores have three shapes. FUN maps dots to payloads. MAP maps keys to leaves; a leaf maps dots to payloads, is immutable
+and may be shared between states. FIELDS maps (kind, key) to an unshared store of that kind; an empty one counts as
+absent.
 """
 
 import enum
@@ -18,75 +20,79 @@ from aegis_replication.vector_clock import Dot, VersionVector
 
 Store: TypeAlias = dict[Any, Any]
 Changes: TypeAlias = dict[Any, Any]
-"""What a join changes in a store, found before anything is touched: by dot, key or field; GONE for what goes."""
+"""The pending changes of a join, by dot, key or field. GONE marks a removal."""
 
 CausalContext = VersionVector
 
 ANCHOR: Final[Dot] = ("", 1)
-"""The dot of a write without an actor. It is in no context: never removed, never replaced but by its better."""
+"""The dot of a write without an actor. It is in no context, so it is never removed, only replaced by a later write."""
 
 GONE: Final[Store] = {}
-"""Recognised by its identity, and never changed. None can't serve: it is a value of an MVRegister."""
+"""The removal sentinel, compared by identity and never mutated. None would be ambiguous: an MVRegister can hold it."""
 
 
 class Shape(enum.Enum):
+    """The layout of a dot store, as described in the module docstring."""
+
     FUN = 1
     MAP = 2
     FIELDS = 3
 
 
 class Kind:
-    """What the kernel must know of a type: its shape, and the rules for its payloads."""
+    """The kernel's interface to a type: its store shape and payload rules."""
 
     __slots__ = ()
     NAME: ClassVar[str] = ""
     SHAPE: ClassVar[Shape] = Shape.FUN
-    # May it stand in a map that removes by reset? Only if each write has a dot of its own.
+    # Whether the type can be nested in an ORMap, which removes by reset. Requires a separate dot per write.
     IS_RESETTABLE: ClassVar[bool] = True
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
-        """The payload of a dot that both have. Only one actor writes a dot, so they differ, be it in type alone, only
-        by a reused actor."""
+        """Join two payloads of one dot.
+
+        Only one actor writes a dot, so any difference, even in type alone, raises ActorReused.
+        """
         if mine == theirs and _typed(mine) == _typed(theirs):
             return mine
         raise ActorReused(*dot, f"{mine!r} here and {theirs!r} there")
 
     @staticmethod
     def extent(payload: Any) -> int:
-        """How many dots in a row the entry stands for."""
+        """Return the number of consecutive dots that the entry occupies."""
         return 1
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
-        """The payload as it is written to bytes."""
+        """Return the serializable form of a payload."""
         return payload
 
     @staticmethod
     def read_payload(plain: Any) -> Any:
-        """The payload from what was read; ValueError or TypeError if it is none."""
+        """Return the stored form of a decoded payload. Raises ValueError or TypeError if it is invalid."""
         raise NotImplementedError
 
     @classmethod
     def renamed_payload(cls, dot: Dot, payload: Any, renaming: Renaming) -> Any:
-        """The payload of a dot (still under its old name), with the dots in it renamed."""
+        """Return the payload with the dots in it renamed. `dot` is the entry's dot before renaming."""
         return payload
 
     @classmethod
     def read_settings(cls, plain: Any) -> Any:
-        """What all replicas of one object share from the start, from what was read."""
+        """Validate and return the decoded settings, which are fixed and equal on all replicas."""
         if plain is not None:
             raise InvalidArgument(f"a {cls.NAME} has no settings, found {plain!r}")
         return None
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
-        """Is there anything to see, or only what waits to be collected? Decides whether a key of a map is there."""
+        """Return whether the store has visible content. An ORMap key that has only tombstones is absent."""
         return bool(store)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
-        """Drops and folds what is below a stable cut, in place; how many dots went."""
+        """Garbage-collect the store in place, up to a stable cut. Return the number of entries removed."""
         return 0
 
 
@@ -95,10 +101,11 @@ def _typed(payload: Any) -> Any:
 
 
 KINDS: Final[dict[str, type[Kind]]] = {}
-"""Every type by its name in bytes."""
+"""All replicated types, by the name used in their encoding."""
 
 
 def kind_named(name: Any) -> type[Kind]:
+    """Return the type with this name. Raises InvalidArgument if there is none."""
     if type(name) is not str or name not in KINDS:
         raise InvalidArgument(f"there is no replicated type {name!r}: known are {', '.join(sorted(KINDS))}")
     return KINDS[name]
@@ -115,9 +122,9 @@ def changes(
     their_context: CausalContext,
     find: Callable[[Dot], Any] | None = None,
 ) -> Changes:
-    """What `mine` must change to be the join. Touches nothing, so that an error leaves all as it was.
+    """Return the changes that turn `mine` into the join. Nothing is mutated, so an error has no effect.
 
-    `find(dot)` is the key that holds a dot; with it a small delta costs what it holds, not what `mine` holds.
+    `find(dot)` returns the key that holds a dot. It makes the cost proportional to the delta instead of to `mine`.
     """
     if kind.SHAPE is Shape.FUN:
         return _fun_changes(kind, mine, my_context, theirs, their_context)
@@ -139,7 +146,7 @@ def changes(
 
 
 def apply(kind: type[Kind], store: Store, found: Changes) -> None:
-    """Makes the changes that `changes` found."""
+    """Apply the result of `changes` to the store."""
     if kind.SHAPE is Shape.FIELDS:
         for field, below in found.items():
             apply(kind_named(field[0]), store.setdefault(field, {}), below)
@@ -180,7 +187,7 @@ def _map_changes(
     their_context: CausalContext,
     find: Callable[[Dot], Any] | None,
 ) -> Changes:
-    """The keys of `theirs` alone. The inner loop of every merge: most leaves are equal, or one dot that is new."""
+    """Return the changes for the keys of `theirs`. This hot loop favours equal leaves and single new dots."""
     result: Changes = {}
     gone_here: list[Dot] = []
     own_of, prefix_of, has_gaps = mine.get, my_context.prefixes.get, my_context.has_gaps
@@ -219,7 +226,7 @@ def _map_changes(
 
 
 def _lost(mine: Store, keys: list[Any], their_context: CausalContext) -> Changes:
-    """What goes under keys that they no longer have."""
+    """Return the removals under keys that the other state no longer has."""
     result: Changes = {}
     prefix_of, has_gaps = their_context.prefixes.get, their_context.has_gaps
     for key in keys:
@@ -233,14 +240,14 @@ def _lost(mine: Store, keys: list[Any], their_context: CausalContext) -> Changes
 
 
 def _require_gone(mine: Store, dots: list[Dot], find: Callable[[Dot], Any] | None) -> None:
-    """What the other side keeps under one key and this side has seen must have gone here, not stand under another."""
+    """Raise ActorReused if one of `dots`, which should have been removed here, is live under another key."""
     if find is None:
-        standing = {dot for leaf in mine.values() for dot in leaf}
-        twice = [dot for dot in dots if dot in standing]
+        live_dots = {dot for leaf in mine.values() for dot in leaf}
+        twice = [dot for dot in dots if dot in live_dots]
     else:
         twice = [dot for dot in dots if find(dot) is not None]
     if twice:
-        raise ActorReused(*min(twice), "it stands under one key here and under another there")
+        raise ActorReused(*min(twice), "the two states store it under different keys")
 
 
 def _joined_leaf(
@@ -261,7 +268,7 @@ def _joined_leaf(
 def _keys_to_check(
     mine: Store, theirs: Store, their_context: CausalContext, find: Callable[[Dot], Any] | None
 ) -> list[Any]:
-    """The keys that only `mine` has and of which `their_context` may have seen dots go."""
+    """Return the keys that only `mine` has and whose dots the other state may have removed."""
     if not their_context:
         return []
     if find is not None and len(their_context) < len(mine):
@@ -274,7 +281,7 @@ def _keys_to_check(
 
 
 def entries(kind: type[Kind], store: Store) -> Iterator[tuple[Dot, int]]:
-    """Each dot in the store, with how many in a row it stands for."""
+    """Yield the dot and the extent of each entry."""
     if kind.SHAPE is Shape.FUN:
         for dot, payload in store.items():
             yield dot, kind.extent(payload)
@@ -288,7 +295,7 @@ def entries(kind: type[Kind], store: Store) -> Iterator[tuple[Dot, int]]:
 
 
 def live(kind: type[Kind], store: Store) -> CausalContext:
-    """The dots of all entries."""
+    """Return the dots of all entries."""
     if kind.SHAPE is Shape.MAP:
         return VersionVector.of(dot for leaf in store.values() for dot in leaf if dot[0])
     return VersionVector.of_runs(
@@ -297,14 +304,14 @@ def live(kind: type[Kind], store: Store) -> CausalContext:
 
 
 def copied(kind: type[Kind], store: Store) -> Store:
-    """A store of one's own. Leaves are shared: they never change."""
+    """Return a copy of the store that shares its immutable leaves."""
     if kind.SHAPE is Shape.FIELDS:
         return {field: copied(kind_named(field[0]), child) for field, child in store.items() if child}
     return dict(store)
 
 
 def cleared(kind: type[Kind], store: Store) -> None:
-    """Empties the store in place, and the stores in it, which others may hold."""
+    """Clear the store in place. Nested stores keep their identity, because views refer to them."""
     if kind.SHAPE is Shape.FIELDS:
         for field, child in store.items():
             cleared(kind_named(field[0]), child)
@@ -313,13 +320,14 @@ def cleared(kind: type[Kind], store: Store) -> None:
 
 
 def is_empty(kind: type[Kind], store: Store) -> bool:
+    """Return whether the store has no entries at any depth."""
     if kind.SHAPE is Shape.FIELDS:
         return all(is_empty(kind_named(field[0]), child) for field, child in store.items())
     return not any(store.values()) if kind.SHAPE is Shape.MAP else not store
 
 
 def since(kind: type[Kind], store: Store, context: CausalContext) -> Store:
-    """The entries whose dots `context` hasn't."""
+    """Return the entries whose dots are not in `context`."""
     if kind.SHAPE is Shape.FUN:
         return {dot: payload for dot, payload in store.items() if dot not in context}
     result = {}
@@ -334,7 +342,7 @@ def since(kind: type[Kind], store: Store, context: CausalContext) -> Store:
 
 
 def parts(kind: type[Kind], store: Store) -> Iterator[tuple[Store, Dot, int]]:
-    """One store for each entry, with its dot and how many in a row that stands for."""
+    """Yield a single-entry store, its dot and its extent for each entry."""
     if kind.SHAPE is Shape.FUN:
         for dot, payload in store.items():
             yield {dot: payload}, dot, kind.extent(payload)
@@ -349,7 +357,7 @@ def parts(kind: type[Kind], store: Store) -> Iterator[tuple[Store, Dot, int]]:
 
 
 def renamed(kind: type[Kind], store: Store, renaming: Renaming) -> Store:
-    """A store of one's own with the same entries under new names."""
+    """Return a copy of the store with its dots renamed."""
     if kind.SHAPE is Shape.FUN:
         return {renaming.dot(dot): kind.renamed_payload(dot, payload, renaming) for dot, payload in store.items()}
     if kind.SHAPE is Shape.FIELDS:
@@ -363,7 +371,7 @@ def renamed(kind: type[Kind], store: Store, renaming: Renaming) -> Store:
 
 
 def rename(kind: type[Kind], store: Store, renaming: Renaming) -> None:
-    """The same in place, and in the stores in it, which others may hold."""
+    """Rename the dots in place. Nested stores keep their identity, because views refer to them."""
     if kind.SHAPE is Shape.FIELDS:
         for field, child in store.items():
             rename(kind_named(field[0]), child, renaming)

@@ -1,4 +1,4 @@
-"""How are values kept under keys? Maps: the last write per key, or a replicated object per key, removed by reset."""
+"""Last-writer-wins and observed-remove maps."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from reprlib import repr as shortened
@@ -25,8 +25,8 @@ class LWWMap(TimestampedReplica):
 
     If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp.
 
-    A remove leaves its stamp behind, so that an older write that comes later does not undo it; `collect` drops it. Of a
-    set and a remove with equal stamps the set counts.
+    A removal leaves a timestamped tombstone, so a delayed older write can't undo it. `collect` drops the tombstone. If
+    a write and a removal have equal timestamps, the write wins.
     """
 
     __slots__ = ()
@@ -34,6 +34,7 @@ class LWWMap(TimestampedReplica):
     SHAPE: ClassVar[Shape] = Shape.MAP
 
     def set(self, key: Any, value: Any, timestamp: Stamp | None = None) -> Delta:
+        """Set `key` to `value` and return the delta. `timestamp` defaults to the clock's time, if there is a clock."""
         if type(key) is not str or not key.isascii():
             key = checked_key(key)
         if type(value) is not str or not value.isascii():
@@ -47,7 +48,7 @@ class LWWMap(TimestampedReplica):
         return self._write(key, old, stamp, (value,))
 
     def update(self, values: Mapping[Any, Any], timestamp: Stamp | None = None) -> Delta:
-        """Sets them all, in one delta: faster than one by one."""
+        """Set several keys and return one delta. This is faster than repeated calls to `set`."""
         if not isinstance(values, Mapping):
             raise InvalidArgument(f"values {shortened(values)}: give a dict of keys and values")
         stamp, store = self._stamp_for(timestamp), self._store
@@ -67,7 +68,7 @@ class LWWMap(TimestampedReplica):
         return self._emit(fragment, gone)
 
     def remove(self, key: Any, timestamp: Stamp | None = None) -> Delta:
-        """Removes the key; nothing happens if it isn't in."""
+        """Remove `key` if it is present, and return the delta."""
         key, stamp = checked_key(key), self._stamp_for(timestamp)
         old = self._store.get(key)
         if old is None or len(latest_write(old)[1]) == 2:
@@ -75,26 +76,29 @@ class LWWMap(TimestampedReplica):
         return self._write(key, old, stamp, ())
 
     def set_if_newer(self, key: Any, value: Any, timestamp: Stamp) -> Delta:
-        """Sets the value with exactly this timestamp, unless the stored write is as new: for writes made elsewhere."""
+        """Import a write with its exact timestamp, if it is newer than the stored one. Return the delta."""
         return self._write_if_newer(checked_key(key), stamp_of(timestamp), (freeze(value),))
 
     def remove_if_newer(self, key: Any, timestamp: Stamp) -> Delta:
-        """The same for a remove; it also keeps out older writes that come later."""
+        """Import a removal, like `set_if_newer`. Even for an absent key, its tombstone overrides older writes."""
         return self._write_if_newer(checked_key(key), stamp_of(timestamp), ())
 
     def get(self, key: Any, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if the key is absent."""
         leaf = self._store.get(checked_key(key))
         write: tuple[Any, ...] = latest_write(leaf)[1] if leaf else ()
         return thaw(write[2]) if len(write) > 2 else default
 
     def value(self) -> dict[Any, Any]:
+        """Return the contents as a new dict."""
         return {key: thaw(write[2]) for key, write in self._writes() if len(write) == 3}
 
     def keys(self) -> list[Any]:
-        """The keys in the order of their bytes."""
+        """Return the keys, sorted by their encoding."""
         return sorted((key for key, write in self._writes() if len(write) == 3), key=canonical)
 
     def items(self) -> list[tuple[Any, Any]]:
+        """Return the (key, value) pairs in the order of `keys`."""
         return [(key, self.get(key)) for key in self.keys()]
 
     def __getitem__(self, key: Any) -> Any:
@@ -114,14 +118,17 @@ class LWWMap(TimestampedReplica):
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
+        """Return whether the store has visible content."""
         return any(len(latest_write(leaf)[1]) == 3 for leaf in store.values())
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
+        """Return the serializable form of a payload."""
         return plain_write(payload)
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[Any, ...]:
+        """Validate a decoded payload and return its stored form."""
         timestamp, logical, *value = plain
         if len(value) > 1:
             raise InvalidArgument(f"write {plain!r}: timestamp, logical tick and at most one value expected")
@@ -129,7 +136,7 @@ class LWWMap(TimestampedReplica):
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
-        """A stable remove goes together with the writes that it beat, all of which every replica has seen."""
+        """Drop stable tombstones and the writes that they override. Return the number of entries removed."""
         gone_count = 0
         for key, leaf in [*store.items()]:
             dot, write = latest_write(leaf)
@@ -158,24 +165,24 @@ class LWWMap(TimestampedReplica):
 
 
 class ORMap(TimestampedReplica):
-    """A replicated object per key, maps included. Removing a key resets what is in it, as far as it was seen.
+    """An observed-remove map whose values are CRDTs, including other maps.
 
-    So what is written beside a remove stays, alone. A key is there as long as there is something to see in it. Objects
-    of two types under one key are two fields, so a change of type can't spoil a merge.
+    Removing a key resets its observed content; only concurrent updates survive. A key is present while it has visible
+    content. Objects of different types under one key are separate fields, so a change of type can't break a merge.
 
     Each LWWRegister and LWWMap in the map uses the map's `clock`.
     """
 
-    __slots__ = ("_resting", "_views")
+    __slots__ = ("_weak_views", "_views")
     NAME: ClassVar[str] = "ORMap"
     SHAPE: ClassVar[Shape] = Shape.FIELDS
 
     def at(self, key: Any, kind: type[R]) -> R:
-        """The object of that type under `key`, to read and to change; its changes return the whole map's deltas."""
+        """Return a mutable view of the object of type `kind` under `key`. Its updates return the map's deltas."""
         if not getattr(kind, "NAME", "") or not kind.IS_RESETTABLE:
             raise InvalidArgument(
-                f"{getattr(kind, '__name__', kind)} can't stand in a map, since removing a key resets it: for counters "
-                "take ResettableCounter, for sets ORSet"
+                f"{getattr(kind, '__name__', kind)} can't be nested in a map, because it can't be reset: use "
+                "ResettableCounter for counters and ORSet for sets"
             )
         field = (kind.NAME, checked_key(key))
         view = self._view(field)
@@ -187,17 +194,20 @@ class ORMap(TimestampedReplica):
             if isinstance(view, TimestampedReplica):
                 view._clock = self._clock
             self._views[field] = view
-        self._keep(field)
+        self._retain_view(field)
         assert isinstance(view, kind), f"the view of {field} is a {type(view).__name__}"
         return view
 
     def get(self, key: Any, kind: type[Replica], default: Any = None) -> Any:
-        """The plain value under `key`, if something of that type is in it."""
+        """Return the value of the object of type `kind` under `key`, or `default` if it has no content."""
         field = (kind.NAME, checked_key(key))
         return self.at(key, kind).value() if self._has(field) else default
 
     def remove(self, key: Any, kind: type[Replica] | None = None, *, context: CausalContext | None = None) -> Delta:
-        """Resets what is under `key` (of one type, or of all), as far as it was seen or read."""
+        """Reset the objects under `key`, or only the one of type `kind`, and return the delta.
+
+        The reset removes the observed updates, or only those in the read `context`.
+        """
         if context is not None:
             context = self._check_read(context)
         fields = [field for field in self._fields(key) if kind is None or field[0] == kind.NAME]
@@ -205,14 +215,14 @@ class ORMap(TimestampedReplica):
         for field in fields:
             gone += _reset(kind_named(field[0]), self._store[field], context)
             if (view := self._view(field)) is not None:
-                view._forget_caches()
-        view = None  # held by nobody here any more
+                view._invalidate_caches()
+        view = None  # drop the reference so that an unused view can be freed
         delta = self._emit({field: {} for field in fields}, gone)
-        self._rest(fields)
+        self._release_empty(fields)
         return delta
 
     def value(self) -> dict[Any, Any]:
-        """Key -> plain value. A key with objects of several types has a dict: type's name -> value."""
+        """Return a dict of plain values. A key with objects of several types maps to a dict of values by type name."""
         found: dict[Any, dict[str, Any]] = {}
         for field in [*self._store]:
             if self._has(field):
@@ -223,7 +233,7 @@ class ORMap(TimestampedReplica):
         }
 
     def keys(self) -> list[Any]:
-        """The keys in the order of their bytes."""
+        """Return the keys, sorted by their encoding."""
         return sorted({field[1] for field in self._store if self._has(field)}, key=canonical)
 
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
@@ -234,15 +244,15 @@ class ORMap(TimestampedReplica):
             yield
 
     def has_field(self, key: Any, kind: type[Replica]) -> bool:
-        """Return whether the map keeps an object of that type under `key`, be it one that shows nothing."""
+        """Return whether an object of type `kind` is stored under `key`, even one without visible content."""
         return (kind.NAME, checked_key(key)) in self._store
 
     def release(self, key: Any) -> None:
-        """Free the objects under `key` that are empty, unless somebody holds them."""
-        self._rest(self._fields(key))
+        """Free the empty objects under `key` that are no longer referenced."""
+        self._release_empty(self._fields(key))
 
     def kinds(self, key: Any) -> list[type[Replica]]:
-        """The types of what is under `key`, by name."""
+        """Return the types that have content under `key`, sorted by name."""
         found = sorted(field[0] for field in self._fields(key) if self._has(field))
         return [kind for name in found if issubclass(kind := kind_named(name), Replica)]
 
@@ -257,53 +267,55 @@ class ORMap(TimestampedReplica):
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
+        """Return whether the store has visible content."""
         return any(kind_named(field[0]).has_content(child) for field, child in store.items())
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Garbage-collect all nested objects and return the number of entries removed."""
         return sum(kind_named(field[0]).collect_store(child, cut) for field, child in store.items())
 
     def _collect(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
         gone = super()._collect(cut, retired)
-        self._rest([*self._store])
+        self._release_empty([*self._store])
         return gone
 
     def _fields(self, key: Any) -> list[Any]:
-        """What stands under `key`, whether or not there is anything to see in it."""
+        """Return the fields under `key`, including those without visible content."""
         key = checked_key(key)
         return [field for name in KINDS if (field := (name, key)) in self._store]
 
     def _view(self, field: Any) -> Replica | None:
-        """The object of a field, if there is one."""
+        """Return the existing view of a field, or None."""
         view = self._views.get(field)
-        return self._resting.get(field) if view is None else view
+        return self._weak_views.get(field) if view is None else view
 
-    def _rest(self, fields: Iterable[Any]) -> None:
-        """Of these fields, the empty ones go, unless somebody holds their object."""
+    def _release_empty(self, fields: Iterable[Any]) -> None:
+        """Delete those of `fields` that are empty and whose views are no longer referenced."""
         for field in fields:
             if kernel.is_empty(kind_named(field[0]), self._store[field]):
                 if field in self._views and not self._views[field]._watchers:
-                    self._resting[field] = self._views.pop(field)
+                    self._weak_views[field] = self._views.pop(field)
                 if self._view(field) is None:
                     del self._store[field]
 
-    def _keep(self, field: Any) -> None:
-        """Its object is needed (again), whoever holds it."""
-        if field in self._resting:
-            self._views[field] = self._resting.pop(field)
+    def _retain_view(self, field: Any) -> None:
+        """Restore the strong reference to the field's view."""
+        if field in self._weak_views:
+            self._views[field] = self._weak_views.pop(field)
 
     def _emit(self, fragment: Store, gone: Collection[Dot] = (), round: Round | None = None) -> Delta:
         for field, below in fragment.items():
             if below:
-                self._keep(field)
+                self._retain_view(field)
         return super()._emit(fragment, gone, round)
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._begin(store, context, stable, settings)
-        # Field -> its object, made when it is first asked for, so that all hold the same. Kept until the field is
-        # emptied; then it rests, for as long as somebody else holds it.
+        # Field -> its view, created on first use and shared by all callers. When a field becomes empty, its view is
+        # referenced only weakly.
         self._views: dict[Any, Replica] = {}
-        self._resting: WeakValueDictionary[Any, Replica] = WeakValueDictionary()
+        self._weak_views: WeakValueDictionary[Any, Replica] = WeakValueDictionary()
 
     def _has(self, field: Any) -> bool:
         return field in self._store and kind_named(field[0]).has_content(self._store[field])
@@ -316,21 +328,21 @@ class ORMap(TimestampedReplica):
     def _keys(self, found: Changes) -> tuple[Any, ...]:
         return tuple(dict.fromkeys(field[1] for field in found))
 
-    def _forget_caches(self) -> None:
-        for view in [*self._views.values(), *self._resting.values()]:
-            view._forget_caches()
+    def _invalidate_caches(self) -> None:
+        for view in [*self._views.values(), *self._weak_views.values()]:
+            view._invalidate_caches()
 
     def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
         super()._notify_merged(found, other)
         for field, below in found.items():
             if (view := self._view(field)) is not None:
                 view._notify_merged(below, other)
-        view = None  # held by nobody here any more
-        self._rest(found)
+        view = None  # drop the reference so that an unused view can be freed
+        self._release_empty(found)
 
 
 def _reset(kind: type[kernel.Kind], store: Store, context: CausalContext | None) -> list[Dot]:
-    """Takes the observed dots out of the store, in place."""
+    """Remove the observed dots from the store and return them."""
     gone = [
         (actor, number + offset)
         for (actor, number), extent in kernel.entries(kind, store)

@@ -1,4 +1,4 @@
-"""Which of several writes counts? Registers: the last one, all concurrent ones, the highest or the lowest."""
+"""Last-writer-wins, multi-value, maximum and minimum registers."""
 
 import math
 from typing import Any, ClassVar, Self
@@ -22,9 +22,9 @@ class LWWRegister(TimestampedReplica):
     If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp. Without
     either, the register is deterministic, as replicated classes require, and the winner doesn't depend on time.
 
-    A local write always counts: if its timestamp isn't above the stored one (a slow clock, two writes in one tick),
-    it takes the stored one's next logical tick. Without an actor it works too, and then two writes with one
-    timestamp are decided by their bytes.
+    A local write always takes effect. If its timestamp isn't above the stored one (a slow clock, or two writes in one
+    tick), it gets the stored timestamp with the logical counter incremented. The register also accepts writes without
+    an actor id.
     """
 
     __slots__ = ()
@@ -32,6 +32,7 @@ class LWWRegister(TimestampedReplica):
 
     @classmethod
     def with_value(cls, value: Any, timestamp: Stamp, actor: str | int | None = None) -> Self:
+        """Create a register that holds `value`, written at `timestamp`."""
         register = cls(actor)
         register.set(value, timestamp)
         return register
@@ -42,46 +43,50 @@ class LWWRegister(TimestampedReplica):
         return self._write((*next_stamp(self._stamp_for(timestamp), self._stamp()), kept))
 
     def set_if_newer(self, value: Any, timestamp: Stamp) -> Delta:
-        """Sets the value with exactly this timestamp, unless the stored one is as new: for writes made elsewhere."""
+        """Import a write with its exact timestamp, if it is newer than the stored one. Return the delta."""
         kept, stamp = freeze(value), stamp_of(timestamp)
         if self.is_set and stamp <= self._stamp():
             return self._emit({})
         return self._write((*stamp, kept))
 
     def value(self) -> Any:
-        """The value; None before the first write."""
+        """Return the value, or None before the first write."""
         return thaw(latest_write(self._store)[1][2]) if self._store else None
 
     @property
     def is_set(self) -> bool:
+        """Whether the register holds a value."""
         return bool(self._store)
 
     @property
     def timestamp(self) -> int | None:
-        """The timestamp of the value, as it was given."""
+        """The timestamp of the value without its logical counter, or None before the first write."""
         return self._stamp()[0] if self._store else None
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
+        """Join two payloads of one dot. Among writes without an actor, the latest wins."""
         if dot == ANCHOR:
             return max(mine, theirs, key=lambda write: (write[:2], canonical(write[2])))
         return super().resolve(dot, mine, theirs)
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
+        """Return the serializable form of a payload."""
         return plain_write(payload)
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[Any, ...]:
+        """Validate a decoded payload and return its stored form."""
         timestamp, logical, value = plain
         return count(timestamp, "timestamp"), count(logical, "logical"), freeze(value)
 
     def _stamp(self) -> tuple[int, int]:
-        """The stored stamp; below every other if there is none."""
+        """Return the stored timestamp, or one below all valid timestamps if the register is empty."""
         return latest_write(self._store)[1][:2] if self._store else (-1, 0)
 
     def _write(self, write: tuple[int, int, Any]) -> Delta:
-        is_anchored = self._actor is None and self._parent is None  # nothing in a map is: it can be removed
+        is_anchored = self._actor is None and self._parent is None  # nested writes need removable dots
         dot = ANCHOR if is_anchored else self._mint()
         gone = [each for each in self._store if each != ANCHOR]
         for each in gone:
@@ -91,75 +96,85 @@ class LWWRegister(TimestampedReplica):
 
 
 class MVRegister(Replica):
-    """Concurrent writes all stay, until a write that has seen them replaces them."""
+    """A multi-value register, which keeps all concurrent writes until a causally later write replaces them."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "MVRegister"
 
     def set(self, value: Any, *, context: CausalContext | None = None) -> Delta:
-        """Replaces what was seen here; with a read context, what that client had read."""
+        """Replace the observed values, or only those in the read `context`, and return the delta."""
         kept = freeze(value)
         return self._put(kept, self._observed(self._store, context))
 
     def clear(self, *, context: CausalContext | None = None) -> Delta:
+        """Remove the observed values, or only those in the read `context`, and return the delta."""
         return self._take(self._observed(self._store, context))
 
     def value(self) -> list[Any]:
-        """The concurrent values, equal ones once, in the order of their bytes."""
+        """Return the distinct concurrent values, sorted by their encoding."""
         return [thaw(kept) for _, kept in sorted({canonical(kept): kept for kept in self._store.values()}.items())]
 
     def get(self) -> list[Any]:
+        """Return the same list as `value`."""
         return self.value()
 
     @property
     def has_conflict(self) -> bool:
+        """Whether the register holds more than one distinct value."""
         return self.value_count > 1
 
     @property
     def value_count(self) -> int:
+        """The number of distinct values."""
         return len(self.value())
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
+        """Return the serializable form of a payload."""
         return plain(payload)
 
     @staticmethod
     def read_payload(plain: Any) -> Any:
+        """Validate a decoded payload and return its stored form."""
         return freeze(plain)
 
 
 class MaxRegister(Replica):
-    """The highest number that anyone has set. In a map, removing its key takes the numbers that were seen."""
+    """A register that holds the highest number written. In an ORMap, removing its key removes the observed writes."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "MaxRegister"
 
     def set(self, value: int | float) -> Delta:
-        """Takes the number, if it is beyond the one that is kept; in a map also else, beside that one."""
+        """Write a number and return the delta. The value changes only if the number is a new extreme.
+
+        In an ORMap the write is always recorded, so that it survives a concurrent removal.
+        """
         kept = _number(value)
         if self._parent is None and self._store and self._best(kept, self._kept()) == self._kept():
             return self._emit({})
-        behind = [dot for dot, number in self._store.items() if _rank(self._best(number, kept)) == _rank(kept)]
-        return self._put(kept, behind)
+        superseded = [dot for dot, number in self._store.items() if _rank(self._best(number, kept)) == _rank(kept)]
+        return self._put(kept, superseded)
 
     def value(self) -> int | float | None:
-        """None before the first number."""
+        """Return the winning number, or None before the first write."""
         return self._kept() if self._store else None
 
     @staticmethod
     def read_payload(plain: Any) -> int | float:
+        """Validate a decoded payload and return its stored form."""
         return _number(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
-        """Of the numbers that every replica has seen, the one that counts is enough."""
+        """Keep only the winner among the stable writes. Return the number of entries removed."""
         known = sorted(dot for dot in store if dot in cut)
         if len(known) < 2:
             return 0
         best = _rank(cls._best(*(store[dot] for dot in known)))
-        standing = next(dot for dot in known if _rank(store[dot]) == best)
+        winner = next(dot for dot in known if _rank(store[dot]) == best)
         for dot in known:
-            if dot != standing:
+            if dot != winner:
                 del store[dot]
         return len(known) - 1
 
@@ -172,7 +187,7 @@ class MaxRegister(Replica):
 
 
 class MinRegister(MaxRegister):
-    """The lowest number that anyone has set."""
+    """A register that holds the lowest number written."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "MinRegister"
@@ -186,19 +201,22 @@ class MinRegister(MaxRegister):
 
 
 def next_stamp(wanted: tuple[int, int], stored: tuple[int, int]) -> tuple[int, int]:
-    """`wanted`, or the next logical tick of the stored stamp if that is as late: a local write is never lost."""
+    """Return `wanted` if it is later than `stored`, else the next logical tick, so that a local write always wins."""
     return wanted if wanted > stored else (stored[0], stored[1] + 1)
 
 
 def latest_write(leaf: Store) -> tuple[Dot, Any]:
-    """The write that counts, with its dot. Equal stamps are settled by the bytes of what was written: a dot's name may
-    change. The dot only chooses between equal writes."""
+    """Return the dot and payload of the winning write.
+
+    Timestamp ties are broken by the encoded value, because dots can be renamed. The dot only orders identical writes.
+    """
     if len(leaf) == 1:
         return next(iter(leaf.items()))
     return max(leaf.items(), key=lambda item: (item[1][:2], [*map(canonical, item[1][2:])], item[0]))
 
 
 def plain_write(write: Any) -> Any:
+    """Return the serializable form of a write or a tombstone."""
     return [*write[:2], plain(write[2])] if len(write) > 2 else [*write]
 
 

@@ -1,8 +1,7 @@
-"""Under which names do the dots of actors go on that left for good? One for all of them, so that contexts don't grow.
+"""Renaming of retired actors' dots to one shared actor, which bounds the size of causal contexts.
 
-Below a stable cut that has all of an actor's dots, every replica renames them alike: (actor, n) to (RETIRED, base + n);
-the bases follow each other in the order of retirement. That is one to one, so the join of renamed states is the renamed
-join, and nothing else changes.
+Once a stable cut contains all dots of an actor, every replica renames (actor, n) to (RETIRED, base + n). Bases are
+assigned in order of retirement. The mapping is one-to-one, so renaming commutes with join.
 """
 
 from collections.abc import Iterable
@@ -16,11 +15,11 @@ from aegis_replication.vector_clock import Dot, VersionVector
 from aegis_replication.vector_clock.codec import actor_id, count
 
 RETIRED: Final = "(retired)"
-"""The name that all of them get. No replica can be given it."""
+"""The actor id reserved for the dots of retired actors."""
 
 
 class Retired(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An actor that made the dots 1 to `dot_count`; they became (RETIRED, base + 1) and so on."""
+    """A retirement record: the actor's dots 1 to `dot_count` were renamed to (RETIRED, base + 1) onwards."""
 
     actor: str
     base: int
@@ -28,12 +27,12 @@ class Retired(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def after(self) -> int:
-        """The base of the next one."""
+        """The base of the next retirement."""
         return self.base + self.dot_count
 
 
 class Renaming:
-    """The new names of some actors' dots."""
+    """A mapping from the dots of retired actors to their new dots."""
 
     __slots__ = ("_of",)
 
@@ -47,17 +46,18 @@ class Renaming:
         return bool(self._of)
 
     def dot(self, dot: Dot) -> Dot:
-        """ActorReused: the actor has written after it was retired."""
+        """Return the renamed dot. Raises ActorReused if the actor wrote it after being retired."""
         found = self._of.get(dot[0])
         return dot if found is None else (RETIRED, found.base + _checked(found, dot[1]))
 
     def run(self, run: tuple[str, int, int]) -> tuple[str, int, int]:
+        """Return the renamed run (actor, first, last)."""
         actor, first, last = run
         found = self._of.get(actor)
         return run if found is None else (RETIRED, found.base + first, found.base + _checked(found, last))
 
     def context(self, context: VersionVector) -> VersionVector:
-        """The same dots under their new names; the same object if there is none of them."""
+        """Return the renamed context, or `context` itself if no dot is affected."""
         if not any(actor in context.prefixes or context.highest(actor) for actor in self._of):
             return context
         return VersionVector.of_runs(
@@ -65,7 +65,7 @@ class Renaming:
         )
 
     def in_place(self, context: VersionVector) -> None:
-        """As `context`, in the object that a map and all in it share."""
+        """Rename a context in place, since a map shares that object with its nested objects."""
         for actor, each in self._of.items():
             if highest := context.highest(actor):
                 _checked(each, highest)
@@ -73,12 +73,12 @@ class Renaming:
 
 
 def named(actor: str | int | None, retired: Iterable[Retired] = ()) -> str | None:
-    """The name of a replica. InvalidArgument: it can't be one. ActorReused: an actor of that name was retired."""
+    """Validate a replica's actor id. Raises InvalidArgument if it is invalid, or ActorReused if it was retired."""
     if actor is None:
         return None
     name = actor_id(actor)
     if name == RETIRED:
-        raise InvalidArgument(f"{RETIRED!r} stands for all retired actors: give the replica another name")
+        raise InvalidArgument(f"{RETIRED!r} is reserved for retired actors: give the replica another actor id")
     for each in retired:
         if each.actor == name:
             raise ActorReused(name, each.dot_count, "it was retired")
@@ -86,11 +86,11 @@ def named(actor: str | int | None, retired: Iterable[Retired] = ()) -> str | Non
 
 
 def read_retired(plain: Any) -> tuple[Retired, ...]:
-    """What was remembered, from what was read. InvalidArgument: it is no sequence of retirements."""
+    """Validate decoded retirement records. Raises InvalidArgument unless they are contiguous and distinct."""
     retired = tuple(Retired(actor_id(actor), count(base), count(dots, least=1)) for actor, base, dots in plain)
     for one, other in pairwise(retired):
         if one.after != other.base:
-            raise InvalidArgument(f"retirements {one} and {other} don't follow each other")
+            raise InvalidArgument(f"retirements {one} and {other} are not contiguous")
     if len({each.actor for each in retired}) < len(retired):
         raise InvalidArgument("an actor is retired twice")
     return retired

@@ -1,4 +1,4 @@
-"""What can every replicated type do? The base of all types: merge, deltas, contexts, bytes, watching, collecting."""
+"""The base class of all CRDTs: merging, deltas, serialization, subscriptions and garbage collection."""
 
 import base64
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -24,14 +24,14 @@ from aegis_replication.vector_clock import Dot, VersionVector
 
 
 class Read(msgspec.Struct, frozen=True):
-    """What a remote client is given: the value, and the context to bring back with a change of it."""
+    """A value and its causal context. A remote client passes the context back with its next update."""
 
     value: Any
     context: CausalContext
 
 
 class Change(msgspec.Struct, frozen=True):
-    """What a watcher is told after a change: which keys (none in types without keys), what was joined, and by whom."""
+    """A notification to subscribers: the changed keys (empty for types without keys), the delta and its origin."""
 
     keys: tuple[Any, ...]
     delta: Delta
@@ -39,9 +39,9 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Size(msgspec.Struct, frozen=True, gc=False):
-    """What a replica holds."""
+    """Size metrics of a replica."""
 
-    entry_count: int  # dots that stand for something
+    entry_count: int  # entries in the dot store
     seen_count: int  # dots that were ever seen
     actor_count: int
     gap_count: int  # runs of dots that came out of order
@@ -49,10 +49,10 @@ class Size(msgspec.Struct, frozen=True, gc=False):
 
 
 class Replica(Kind):
-    """One replica of a replicated object. `actor` names it in every dot it makes; without one it can only merge.
+    """One replica of a CRDT. `actor` identifies its writes; a replica without an actor can only read and merge.
 
-    An actor id must never be used by two replicas, nor again after a restored backup. Merging never looks at a
-    clock. A change returns its delta, which may be sent to the others, or dropped if whole states are exchanged.
+    An actor id must never be shared by two replicas or reused after restoring a backup. Merging uses no clock. Every
+    update returns a delta, which can be sent to other replicas or discarded if full states are exchanged.
     """
 
     __slots__ = (
@@ -69,24 +69,24 @@ class Replica(Kind):
         self._begin({}, VersionVector(), VersionVector(), None)
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        # Owned, and changed in place; the leaves in it are shared and never change.
+        # Owned by this replica and mutated in place. Its leaves are shared and immutable.
         self._store = store
-        # All dots ever seen. Invariant: holds every dot of the store. One object for a map and all in it.
+        # All dots ever seen. Invariant: contains every dot of the store. Shared by a map and its nested objects.
         self._context = context
         # The last cut of a garbage collection. Replaced by a higher one, never changed.
         self._stable = stable
-        # The latest retirements, until a cut shows that all have heard of them. Replaced, never changed.
+        # Recent retirements, kept until a cut shows that all replicas applied them. Replaced, never mutated.
         self._retired: tuple[Retired, ...] = ()
-        # What read contexts must cover beside the stable cut. Only rises.
+        # Read contexts must cover this as well as the stable cut. Only grows.
         self._oldest_read = NOTHING
-        # What all replicas share from the start.
+        # Fixed at creation and equal on all replicas.
         self._settings = settings
-        # The map that this is a field of, and under which name. None: it stands alone.
+        # The enclosing map and this object's field in it. None for a top-level object.
         self._parent: Replica | None = None
         self._field: Any = None
-        # Dot -> key, made when the first small delta comes, and kept from then on. None: not made.
+        # Dot -> key. Built when the first small delta is merged, then maintained incrementally.
         self._index: dict[Dot, Any] | None = None
-        # The rounds of this object and all in it that are not shipped yet. One list for a map and all in it.
+        # Counter rounds that have not been exported. Shared by a map and its nested objects.
         self._rounds: list[Round] = []
         self._watchers: list[Callable[[Change], None]] = []
 
@@ -94,54 +94,57 @@ class Replica(Kind):
 
     @property
     def actor(self) -> str | None:
+        """The actor id of this replica, or None."""
         return self._actor
 
     def value(self) -> Any:
-        """The plain Python value; a fresh copy."""
+        """Return a copy of the value as plain Python objects."""
         raise NotImplementedError
 
     def read(self) -> Read:
-        """The value, and the context that a remote client brings back with its change."""
+        """Return the value and the causal context that a remote client passes back with its update."""
         return Read(self.value(), self.context())
 
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
-        """Do in short steps what the next read, or change with this read context, would do at once.
+        """Precompute, in short steps, what the next read or the next update with `context` needs.
 
-        For event loops that must not stand still. The replica must not be used between the steps.
+        This avoids blocking an event loop. The replica must not be used between steps.
         """
         return iter(())
 
     def context(self) -> CausalContext:
-        """All dots seen so far: tell it to a peer, and its `delta(context)` brings this replica level."""
-        self._ship()
+        """Return a copy of the causal context. A peer's `delta(context)` contains what this replica lacks."""
+        self._close_rounds()
         return self._context.copy()
 
     def end_rounds(self) -> None:
-        """Give what is counted from now on dots of its own, and free what earlier counts held for sharing theirs."""
-        self._ship()
+        """Close and free the open counter rounds, so that later updates get new dots."""
+        self._close_rounds()
 
     def has_seen(self, context: CausalContext) -> bool:
-        """Would a client that has read `context` elsewhere still read its own writes here?"""
-        return self._context.covers(self._by_new_names(context))
+        """Return whether this replica has seen all of `context`, which guarantees read-your-writes to its client."""
+        return self._context.covers(self._renamed_context(context))
 
     # --- exchanging
 
     def merge(self, other: "Replica | Delta") -> bool:
-        """Joins another replica's state, or a delta; whether anything was new. An error leaves all as it was.
+        """Merge a replica or a delta, and return whether it contained anything new.
 
-        MergeMismatch: another type or other settings. ActorReused: the other writes under this replica's name, or two
-        under one, or an actor that was retired. BehindStableCut: a replica that was away while garbage was collected.
+        Merging is commutative, associative and idempotent. An error leaves the value unchanged.
+
+        Raises MergeMismatch if the types or settings differ, ActorReused if an actor id was used by two replicas or
+        after its retirement, and BehindStableCut if either side lacks dots of the other's stable cut.
         """
         if self._parent is not None:
-            raise InvalidArgument("this stands in a map: merge the whole map")
+            raise InvalidArgument("this object is nested in a map: merge the whole map")
         require_same(type(self), self._settings, type(other) if isinstance(other, Replica) else other.kind,
                      other._settings if isinstance(other, Replica) else other.settings)  # fmt: skip
-        theirs = raised(type(self), _opened(other), self._parts(), "what was to be merged")
+        theirs = raised(type(self), _exported_parts(other), self._parts(), "the incoming state")
         self._check_actor(theirs.context)
         if isinstance(other, Replica):
-            _require_above(self._stable, theirs.context, f"the state of {other.actor!r}")
+            _require_covers_cut(self._stable, theirs.context, f"the state of {other.actor!r}")
         if not self._stable.covers(theirs.stable):
-            self._rise(theirs)
+            self._adopt_stable_cut(theirs)
         found = kernel.changes(
             type(self), self._store, self._context, theirs.store, theirs.context, self._finder(theirs.context)
         )
@@ -154,59 +157,60 @@ class Replica(Kind):
         return True
 
     def merged(self, other: "Replica | Delta") -> Self:
-        """A replica without an actor that knows what both know; this one is left as it is."""
+        """Return the join of both states as a new replica without an actor."""
         result = self.copy()
         result.merge(other)
         return result
 
     def delta(self, context: CausalContext | None = None) -> Delta:
-        """What a peer that has seen `context` lacks (by default: everything)."""
+        """Return the delta that a peer with causal context `context` lacks; by default, the full state."""
         if self._parent is not None:
-            raise InvalidArgument("this stands in a map: ask the whole map for its delta")
+            raise InvalidArgument("this object is nested in a map: call delta() on the whole map")
         whole = Delta.of_parts(type(self), self._copied())
         return whole.delta(context or NOTHING)
 
     def decompose(self) -> list[Delta]:
-        """The smallest deltas whose join this state is."""
+        """Return the minimal deltas whose join is this state."""
         return self.delta().decompose()
 
     def copy(self, actor: str | int | None = None) -> Self:
-        """Another replica with the same state, under a name of its own, or read-only."""
+        """Return a replica with the same state and the new id `actor`, or no actor id by default."""
         return self._made(self._copied(), actor)
 
     def to_bytes(self) -> bytes:
-        """The state, byte for byte the same for equal states."""
-        self._ship()
+        """Return the canonical encoding: equal states have equal bytes."""
+        self._close_rounds()
         return encode(type(self), self._parts())
 
     @classmethod
     def from_bytes(cls, encoded: bytes, actor: str | int | None = None) -> Self:
-        """A replica with that state. `actor` must be new, unless these are this replica's own latest bytes."""
+        """Decode a replica. Unless the bytes are that actor's latest state, `actor` must be a new id."""
         parts = decode(cls, encoded)
         blank = cls.__new__(cls)
         blank._settings = parts.settings
         return blank._made(parts, actor)
 
     def digest(self) -> bytes:
-        """16 bytes, the same for equal states."""
+        """Return a 16-byte hash that is equal for equal states."""
         return self.delta().digest()
 
-    # --- watching, showing, cleaning
+    # --- subscriptions, inspection and garbage collection
 
     def subscribe(self, watcher: Callable[[Change], None]) -> Callable[[], None]:
-        """Calls `watcher` after every change that was made or merged here; the result ends it."""
+        """Call `watcher` after every local or merged change. Return a function that unsubscribes it."""
         self._watchers.append(watcher)
         if self._parent is not None:
-            self._parent._keep(self._field)
+            self._parent._retain_view(self._field)
         return lambda: self._watchers.remove(watcher) if watcher in self._watchers else None
 
     def to_json(self) -> str:
-        """The value as JSON, with sorted keys; bytes as base64."""
+        """Return the value as JSON, with sorted keys and bytes as base64."""
         return msgspec.json.encode(
             json_view(self.value()), enc_hook=lambda value: base64.b64encode(value).decode()
         ).decode()
 
     def size(self) -> Size:
+        """Return size metrics. For an object nested in a map, `encoded_bytes` is 0."""
         context, store = self._context, self._store
         return Size(
             entry_count=sum(1 for _ in kernel.entries(type(self), store)),
@@ -217,58 +221,59 @@ class Replica(Kind):
         )
 
     def refuse_older_reads(self, cut: CausalContext) -> None:
-        """From now on a change's read context must cover `cut`: said before the exchange that makes the cut stable.
+        """Reject future updates whose read context doesn't cover `cut`.
 
-        Else a client's old context could still reset a part of what others are folding into one.
+        Call this before the exchange that makes the cut stable. Otherwise a stale context could reset some of the dots
+        that other replicas are compacting into one.
         """
-        self._oldest_read = self._oldest_read.copy().merge(self._by_new_names(cut))
+        self._oldest_read = self._oldest_read.copy().merge(self._renamed_context(cut))
 
     def collect(self, cut: CausalContext, *, retired: Iterable[str] = ()) -> int:
-        """Drops and folds what is below a stable cut; how many dots went. The value stays.
+        """Garbage-collect up to a stable cut and return the number of entries removed. The value is unchanged.
 
-        `cut` is stable when every replica had it in a state that every other has merged since; and if clients bring
-        read contexts, has refused older ones since before that state (`refuse_older_reads`). Each cut must cover the
-        one before. A read context from before is refused from now on, and so is a replica that was away.
+        `cut` is stable once every replica has reached it, in a state that every other replica has since merged. If
+        clients use read contexts, each replica must have called `refuse_older_reads` before that state. Each cut must
+        cover the previous one. Afterwards, read contexts and replicas that don't cover the cut are rejected.
 
-        `retired` are actors that have left for good and all of whose writes the cut has: one name stands for them from
-        now on, and contexts grow no more. Every replica must be given the same ones with the same cut. Such a name must
-        never be used again.
+        `retired` lists actors that have left permanently and whose writes are all in the cut. They are renamed to one
+        shared id, which keeps contexts small. Every replica must be given the same actors with the same cut. A retired
+        id must never be reused.
         """
         if self._parent is not None:
-            raise InvalidArgument("this stands in a map: collect the whole map")
-        renamed_by_all, cut = level(cut), self._by_new_names(cut)
+            raise InvalidArgument("this object is nested in a map: collect the whole map")
+        renamed_by_all, cut = level(cut), self._renamed_context(cut)
         if not self._context.covers(cut):
             raise ContextNotSeen(f"the cut names dots that this replica has not seen: {cut.minus(self._context)!r}")
         if not cut.covers(self._stable):
-            raise InvalidArgument(f"the cut is below the one before: it lacks {self._stable.minus(cut)!r}")
+            raise InvalidArgument(f"the stable cut must include the previous one; missing: {self._stable.minus(cut)!r}")
         leaving = retirements(retired, cut, self._context, self._actor)
         remembered = tuple(each for each in self._retired if each.after > renamed_by_all)
         self._rename(Renaming(leaving))
         return self._collect(Renaming(leaving).context(cut), remembered + leaving)
 
     def __copy__(self) -> Self:
-        """As `copy()`: two replicas must never write under one name."""
+        """Return a copy without an actor id, since two replicas must never share one."""
         return self.copy()
 
     def __deepcopy__(self, memo: Any) -> Self:
         return self.copy()
 
     def __eq__(self, other: object) -> bool:
-        """The same state; whose replica it is doesn't count."""
+        """Compare the states, ignoring the replicas' own actor ids."""
         return isinstance(other, Replica) and self.delta() == other.delta()
 
-    __hash__ = None  # type: ignore[assignment]  # it changes; digest() is the key
+    __hash__ = None  # type: ignore[assignment]  # mutable; use digest() as a key
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.value()!r})"
 
-    # --- for the types
+    # --- helpers for subclasses
 
     def _parts(self) -> Parts:
         return Parts(self._settings, self._store, self._context, self._stable, self._retired)
 
     def _copied(self) -> Parts:
-        """What leaves: a store and a context of its own."""
+        """Return the state for export, with copies of the store and the context."""
         return self._parts()._replace(store=kernel.copied(type(self), self._open_store()), context=self._context.copy())
 
     def _made(self, parts: Parts, actor: str | int | None) -> Self:
@@ -279,13 +284,13 @@ class Replica(Kind):
         return result
 
     def _mint(self, dot_count: int = 1) -> Dot:
-        """A new dot (the first of `dot_count` in a row), seen at once."""
+        """Add `dot_count` new consecutive dots to the context and return the first."""
         if self._actor is None:
             raise InvalidArgument(f"this {type(self).__name__} has no actor id, so it can only merge: give it one")
         return self._context.mint(self._actor, dot_count)
 
     def _emit(self, fragment: Store, gone: Collection[Dot] = (), round: Round | None = None) -> Delta:
-        """Ends a change, after it was made in the store: index, watchers, and the delta for the caller."""
+        """Finish an update already applied to the store: update the index, notify watchers and return the delta."""
         delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
         if self._index is not None:
             for key, child in fragment.items():
@@ -293,13 +298,13 @@ class Replica(Kind):
             for dot in gone:
                 self._index.pop(dot, None)
         if self._watchers:
-            self._tell(Change(self._keys(fragment), delta, is_local=True))
+            self._notify_watchers(Change(self._keys(fragment), delta, is_local=True))
         if self._parent is not None:
             return self._parent._emit({self._field: fragment}, gone, round)
         return delta
 
     def _put(self, payload: Any, gone: Sequence[Dot]) -> Delta:
-        """Where the store is dot -> payload: a new dot in place of those `gone`."""
+        """Replace the dots `gone` with one new dot in a FUN store."""
         dot = self._mint()
         for each in gone:
             del self._store[each]
@@ -307,32 +312,32 @@ class Replica(Kind):
         return self._emit({dot: payload}, gone)
 
     def _take(self, gone: Sequence[Dot]) -> Delta:
-        """Where the store is dot -> payload: those `gone`, and nothing in their place."""
+        """Remove the dots `gone` from a FUN store."""
         for each in gone:
             del self._store[each]
         return self._emit({}, gone)
 
     def _observed(self, leaf: Store, context: CausalContext | None) -> list[Dot]:
-        """Those dots of `leaf` that a change with this read context replaces: all, or what the client had read."""
+        """Return the dots of `leaf` that an update supersedes: all of them, or those in the read `context`."""
         if context is None:
             return [*leaf]
         read = self._check_read(context)
         return [dot for dot in leaf if dot in read]
 
     def _check_read(self, context: CausalContext) -> CausalContext:
-        """The read context under the names of today."""
-        context = self._by_new_names(context)
+        """Validate a read context and return it with retired actors renamed."""
+        context = self._renamed_context(context)
         if not self._context.covers(context):
             raise ContextNotSeen(
                 f"the read context names dots that this replica has not seen: {context.minus(self._context)!r}; "
                 "merge first, or ask where it was read"
             )
         root = self._root()
-        if not context.covers(root._stable) or not context.covers(root._by_new_names(root._oldest_read)):
+        if not context.covers(root._stable) or not context.covers(root._renamed_context(root._oldest_read)):
             raise ContextTooOld("the read context is older than the last garbage collection: read again")
         return context
 
-    def _by_new_names(self, context: CausalContext) -> CausalContext:
+    def _renamed_context(self, context: CausalContext) -> CausalContext:
         return Renaming(self._root()._retired).context(context)
 
     def _rename(self, renaming: Renaming) -> None:
@@ -341,21 +346,21 @@ class Replica(Kind):
             kernel.rename(type(self), self._store, renaming)
             renaming.in_place(self._context)
             self._stable = renaming.context(self._stable)
-            self._forget_caches()
+            self._invalidate_caches()
 
     def _collect(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
         gone = self.collect_store(self._open_store(), cut)
-        self._forget_caches()
+        self._invalidate_caches()
         self._stable, self._retired, self._index = cut.copy(), retired, None
         return gone
 
-    def _rise(self, theirs: Parts) -> None:
-        """Renames and collects what another has."""
+    def _adopt_stable_cut(self, theirs: Parts) -> None:
+        """Apply the retirements and the stable cut of another state."""
         named(self._actor, theirs.retired)
         renaming = Renaming(())
         if self._context and level(self._stable) < level(theirs.stable):
             renaming = renaming_from(level(self._stable), theirs.retired, f"this replica ({self.actor!r})")
-        _require_above(theirs.stable, renaming.context(self._context), f"this replica ({self.actor!r})")
+        _require_covers_cut(theirs.stable, renaming.context(self._context), f"this replica ({self.actor!r})")
         self._rename(renaming)
         if self._context:
             self._collect(theirs.stable.copy().merge(self._stable), theirs.retired)
@@ -365,35 +370,35 @@ class Replica(Kind):
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()
 
-    def _ship(self) -> None:
-        """A copy leaves: what is counted from now on gets dots of its own."""
+    def _close_rounds(self) -> None:
+        """Close the open counter rounds before an export, so that later updates get new dots."""
         for each in self._rounds:
             each.is_open = False
         self._rounds.clear()
 
     def _open_store(self) -> Store:
-        self._ship()
+        self._close_rounds()
         return self._store
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
-        """What a watcher is told of the changed keys."""
+        """Return the changed keys to report to watchers."""
         return () if self.SHAPE is Shape.FUN else tuple(found)
 
-    def _tell(self, change: Change) -> None:
+    def _notify_watchers(self, change: Change) -> None:
         for watcher in [*self._watchers]:
             watcher(change)
 
-    def _keep(self, field: Any) -> None:
-        """In a map: the object of that field is needed, whoever holds it."""
+    def _retain_view(self, field: Any) -> None:
+        """Keep a strong reference to the view of a field. Only maps override this."""
 
-    def _forget_caches(self) -> None:
-        """The store was changed by other means than this object's own changes."""
+    def _invalidate_caches(self) -> None:
+        """Invalidate derived data after the store was changed externally."""
 
     def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
-        self._forget_caches()
+        self._invalidate_caches()
         if self._watchers:
             delta = other.delta() if isinstance(other, Replica) else other
-            self._tell(Change(self._keys(found), delta, is_local=False))
+            self._notify_watchers(Change(self._keys(found), delta, is_local=False))
 
     def _check_actor(self, their_context: CausalContext) -> None:
         actor = self._actor
@@ -401,9 +406,9 @@ class Replica(Kind):
             raise ActorReused(actor, own + 1, "another replica has written under this one's name")
 
     def _finder(self, their_context: CausalContext) -> Callable[[Dot], Any] | None:
-        """How to find the key of a dot, if their context is so small that this pays."""
+        """Return a lookup from dot to key if their context is small enough to benefit from it, else None."""
         if self.SHAPE is Shape.FUN or len(their_context) >= len(self._store) // 4:
-            self._index = None  # a whole state changes so much that the index is made anew when it is needed
+            self._index = None  # after a large merge, rebuilding on demand is cheaper than updating
             return None
         if self._index is None:
             self._index = {
@@ -414,7 +419,7 @@ class Replica(Kind):
         return self._index.get
 
     def _reindex(self, found: Changes) -> None:
-        """Keeps the index true while `found` is applied."""
+        """Update the index for the changes `found`, before they are applied."""
         if self._index is None:
             return
         for key, change in found.items():
@@ -436,16 +441,16 @@ def _dots(field: Any, store: Store) -> list[Dot]:
     return [dot for dot, _ in kernel.entries(kernel.kind_named(field[0]), store)]
 
 
-def _opened(other: Replica | Delta) -> Parts:
+def _exported_parts(other: Replica | Delta) -> Parts:
     if isinstance(other, Replica):
-        other._ship()
+        other._close_rounds()
         return other._parts()
     return other.parts()
 
 
-def _require_above(cut: CausalContext, context: CausalContext, whose: str) -> None:
+def _require_covers_cut(cut: CausalContext, context: CausalContext, whose: str) -> None:
     if context and not context.covers(cut):
         raise BehindStableCut(
-            f"{whose} lacks dots that all replicas had when garbage was collected: {cut.minus(context)!r}. "
-            "Start it anew from a copy of a replica that has them"
+            f"{whose} lacks dots that all replicas had when garbage was collected: {cut.minus(context)!r}. Recreate it "
+            "from a copy of a replica that has them"
         )

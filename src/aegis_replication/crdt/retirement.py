@@ -1,8 +1,9 @@
-"""How do states meet of which one has renamed an actor's dots and the other hasn't? By *level*.
+"""Joining states that have applied different numbers of actor retirements.
 
-A state's level is how many dots of RETIRED are in its stable cut: it rises with each retirement, in one order for all.
-What is of a lower level is renamed before it is joined. For that a state remembers the latest retirements, until a
-later cut shows that every replica has renamed; what comes from before is refused then, and all have it already.
+A state's *level* is the number of RETIRED dots in its stable cut. It grows with each retirement, in the same order on
+all replicas. Before a join, the state with the lower level is renamed. A state therefore keeps its recent retirement
+records until a later cut shows that every replica has applied them. Older states are then rejected; all replicas
+already have their content.
 """
 
 from collections.abc import Iterable
@@ -17,24 +18,25 @@ from aegis_replication.vector_clock.codec import actor_id
 
 
 def level(stable: CausalContext) -> int:
+    """Return the number of retired dots in a stable cut."""
     return stable.highest(RETIRED)
 
 
 def renaming_from(low: int, retired: tuple[Retired, ...], whose: str) -> Renaming:
-    """What takes a state of level `low` to that of who remembers `retired`.
+    """Return the renaming from level `low` to the level after `retired`.
 
-    BehindStableCut: what would be needed is forgotten.
+    Raises BehindStableCut if the required records have been discarded.
     """
     if not retired or low < retired[0].base:
         raise BehindStableCut(
-            f"{whose} was made before actors were retired whose names are forgotten by now, and says nothing new. "
-            "Start a replica that has only this anew, from a copy of another"
+            f"{whose} predates actor retirements whose records were discarded, and contains nothing new. Recreate a "
+            "replica that has only this state from a copy of another"
         )
     return Renaming(each for each in retired if each.base >= low)
 
 
 def raised(kind: type[Kind], parts: Parts, to: Parts, whose: str) -> Parts:
-    """`parts` at the level of `to`, if its own is lower; nothing is changed in place."""
+    """Return `parts` renamed to the level of `to`, if its own level is lower. The arguments are not mutated."""
     if to.retired and parts.retired:
         require_one_history(to.retired, parts.retired)
     if level(parts.stable) >= level(to.stable) or not parts.context:
@@ -46,6 +48,7 @@ def raised(kind: type[Kind], parts: Parts, to: Parts, whose: str) -> Parts:
 
 
 def require_one_history(one: Iterable[Retired], other: Iterable[Retired]) -> None:
+    """Raise MergeMismatch if two retirement histories conflict."""
     at_base = {each.base: each for each in one}
     for each in other:
         if at_base.get(each.base, each) != each:
@@ -58,15 +61,15 @@ def require_one_history(one: Iterable[Retired], other: Iterable[Retired]) -> Non
 def retirements(
     actors: Iterable[str], cut: CausalContext, context: CausalContext, own: str | None
 ) -> tuple[Retired, ...]:
-    """The next ones in line, in the order of their names; those that never made a dot are left out.
+    """Return new retirement records, sorted by actor id and omitting actors without dots.
 
-    InvalidArgument: one of them can't be retired at this cut.
+    Raises InvalidArgument if an actor can't be retired at this cut.
     """
     result: list[Retired] = []
     base = level(cut)
     for actor in sorted(set(map(actor_id, several("retired", actors)))):
         if actor in (own, RETIRED):
-            raise InvalidArgument(f"{actor!r} can't be retired here: this replica writes, or would write, under it")
+            raise InvalidArgument(f"{actor!r} can't be retired here: it is reserved, or is this replica's own actor id")
         if (
             context.runs(actor) != cut.runs(actor)
             or len(cut.runs(actor)) > 1

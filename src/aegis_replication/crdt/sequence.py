@@ -1,4 +1,4 @@
-"""How do several people edit one list or one text at once? A list and a text over Fugue's tree."""
+"""Lists and texts for collaborative editing, based on the Fugue tree."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -15,31 +15,32 @@ from aegis_replication.errors import ActorReused, InvalidArgument
 from aegis_replication.vector_clock import Dot, VersionVector
 from aegis_replication.vector_clock.codec import actor_id, count
 
-_STEP_ELEMENTS: Final = 64  # of one step of `prepare`
+_STEP_ELEMENTS: Final = 64  # elements per step of `prepare`
 
 
 class Sequence(Replica):
-    """What lists and texts share: positions, inserting, deleting, collecting."""
+    """The base class of List and Text: indexing, insertion, deletion and garbage collection."""
 
     __slots__ = ("_tree", "_dots", "_content", "_prepared")
     EMPTY: ClassVar[Content] = ()
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._begin(store, context, stable, settings)
-        # The visible elements: None, or made of the store and kept up to date by local changes.
+        # A cache of the visible elements, maintained by local updates. Invalid while `_tree` is None.
         self._tree: Tree | None = None
         self._dots: list[Dot] = []
         self._content: list[Any] = []
-        # The read context that `prepare` was given, and what it shows; until the next change uses it.
+        # The read context passed to `prepare` and the sequence as of that context, until an update uses them.
         self._prepared: tuple[CausalContext, Sequence] | None = None
 
     def __len__(self) -> int:
         return len(self._visible())
 
     def delete(self, index: int, length: int = 1, *, context: CausalContext | None = None) -> Delta:
-        """Deletes `length` elements from `index` on. InvalidArgument: there are not so many.
+        """Delete `length` elements starting at `index` and return the delta. Raises InvalidArgument if out of range.
 
-        With a read context, `index` counts in what that client had read: those elements go, wherever they are by now.
+        With a read `context`, `index` refers to the sequence that the client read, even if those elements have since
+        moved.
         """
         length = count(length, "length", least=1)
         shown = self if context is None else self._as_read(context)
@@ -52,8 +53,8 @@ class Sequence(Replica):
             del dots[index : index + length]
             del self._content[index : index + length]
         else:
-            self._forget_caches()
-        # The tree's list of what is erased is only read when it is made, and then the store has it.
+            self._invalidate_caches()
+        # The tree needs no update: it only uses deletions while it is built, and reads them from the store.
         return self._emit({dot: self._store[dot]})
 
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
@@ -83,7 +84,7 @@ class Sequence(Replica):
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
-        """Equal, or one was grown by `collect` out of runs that follow each other."""
+        """Join two payloads of one dot. If `collect` has extended one of the runs, the longer wins."""
         if mine == theirs:
             return mine
         if type(mine) is Run and type(theirs) is Run and _place(mine) == _place(theirs):
@@ -94,25 +95,29 @@ class Sequence(Replica):
 
     @staticmethod
     def extent(payload: Any) -> int:
+        """Return the number of consecutive dots that the entry occupies."""
         return len(payload.content) if type(payload) is Run else 1
 
     @classmethod
     def plain_payload(cls, payload: Any) -> Any:
+        """Return the serializable form of a payload."""
         if type(payload) is Run:
             return [*payload.parent, payload.side, cls._plain_content(payload.content), *(payload.first or ())]
         return [payload.targets]
 
     @classmethod
     def renamed_payload(cls, dot: Dot, payload: Any, renaming: Renaming) -> Any:
+        """Return the payload with the dots in it renamed. `dot` is the entry's dot before renaming."""
         if type(payload) is Erase:
             targets = VersionVector.of_runs(map(renaming.run, payload.targets))
             return Erase(tuple((actor, *run) for actor in targets.actors for run in targets.runs(actor)))
-        renaming.run((*dot, dot[1] + len(payload.content) - 1))  # the last one was made before it was retired, too
+        renaming.run((*dot, dot[1] + len(payload.content) - 1))  # check that the last dot also predates the retirement
         made_as = payload.first or (dot if dot[0] in renaming else None)
         return payload._replace(parent=renaming.dot(payload.parent), first=made_as)
 
     @classmethod
     def read_payload(cls, plain: Any) -> Run | Erase:
+        """Validate a decoded payload and return its stored form."""
         if len(plain) == 1:
             targets = tuple(
                 (actor_id(actor), count(first, least=1), count(last, least=first)) for actor, first, last in plain[0]
@@ -129,11 +134,13 @@ class Sequence(Replica):
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
+        """Return whether the store has visible content."""
         erased = _erased(store, None)
         return any(type(entry) is Run and not _covers(erased, dot, entry) for dot, entry in store.items())
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Drop stable tombstones and coalesce adjacent runs. Return the number of entries removed."""
         before = len(store)
         _drop_dead_runs(store, cut)
         _join_runs(store, cut)
@@ -157,23 +164,23 @@ class Sequence(Replica):
             dots[index:index] = new
             self._content[index:index] = content
         else:
-            self._forget_caches()
+            self._invalidate_caches()
         return self._emit({first: run})
 
     def _as_read(self, context: CausalContext) -> "Sequence":
-        """What a client with this read context was shown."""
+        """Return the sequence as of a read context."""
         while self._prepared is None or self._prepared[0] is not context:
             deque(self.prepare(context), maxlen=0)
         (_, shown), self._prepared = self._prepared, None
         return shown
 
     def _visible(self) -> list[Dot]:
-        """The dots of the visible elements, in order."""
+        """Return the dots of the visible elements, in order."""
         if self._tree is None:
             deque(self.prepare(), maxlen=0)
         return self._dots
 
-    def _forget_caches(self) -> None:
+    def _invalidate_caches(self) -> None:
         self._tree = self._prepared = None
 
     def _checked_index(self, index: int, last: int) -> int:
@@ -192,19 +199,21 @@ class Sequence(Replica):
 
 
 class List(Sequence):
-    """A list of values."""
+    """A replicated list. Concurrent inserts are all kept and don't interleave."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "List"
 
     def insert(self, index: int, *values: Any, context: CausalContext | None = None) -> Delta:
-        """Inserts the values before `index`, in this order; with a read context, where that client had read it."""
+        """Insert `values` before `index` and return the delta. With `context`, `index` refers to the list as read."""
         return self._insert(index, tuple(map(freeze, values)), context)
 
     def append(self, *values: Any) -> Delta:
+        """Append `values` and return the delta."""
         return self.insert(len(self), *values)
 
     def value(self) -> list[Any]:
+        """Return the elements as a new list."""
         self._visible()
         return [*map(thaw, self._content)]
 
@@ -228,22 +237,24 @@ class List(Sequence):
 
 
 class Text(Sequence):
-    """A text, edited by characters (Unicode code points)."""
+    """A replicated string, indexed by Unicode code point. Concurrent inserts are all kept and don't interleave."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "Text"
     EMPTY: ClassVar[Content] = ""
 
     def insert(self, index: int, text: str, *, context: CausalContext | None = None) -> Delta:
-        """Inserts `text` before the character at `index`; with a read context, where that client had read it."""
+        """Insert `text` before `index` and return the delta. With `context`, `index` refers to the text as read."""
         if type(text) is not str:
             raise InvalidArgument(f"{text!r} is a {type(text).__name__}: give text")
         return self._insert(index, freeze(text), context)
 
     def append(self, text: str) -> Delta:
+        """Append `text` and return the delta."""
         return self.insert(len(self), text)
 
     def value(self) -> str:
+        """Return the text as a str."""
         self._visible()
         return "".join(self._content)
 
@@ -257,11 +268,11 @@ class Text(Sequence):
         return freeze(plain)
 
 
-# --- garbage ---------------------------------------------------------------------------------------------------------
+# --- garbage collection ----------------------------------------------------------------------------------------------
 
 
 def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
-    """Runs that are deleted as a whole, and on which nothing hangs; then deletes that have nothing left to say."""
+    """Drop stable runs that are fully deleted and childless, then stable deletes that have no targets left."""
     erased = _erased(store, cut)
     while True:
         tree = Tree(store)
@@ -278,18 +289,18 @@ def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
             break
         for dot in dead:
             del store[dot]
-    standing = VersionVector.of_runs(
+    live_dots = VersionVector.of_runs(
         (actor, number, number + len(entry.content) - 1)
         for (actor, number), entry in store.items()
         if type(entry) is Run
     )
     for dot, entry in [*store.items()]:
-        if type(entry) is Erase and dot in cut and not standing.meet(VersionVector.of_runs(entry.targets)):
+        if type(entry) is Erase and dot in cut and not live_dots.meet(VersionVector.of_runs(entry.targets)):
             del store[dot]
 
 
 def _join_runs(store: Store, cut: CausalContext) -> None:
-    """What an actor typed in one go, key by key, becomes one run."""
+    """Coalesce the stable runs that one actor inserted consecutively."""
     for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and _covers(cut, dot, entry)):
         while dot in store:
             actor, number = dot
@@ -311,7 +322,7 @@ def _place(run: Run) -> tuple[Any, ...]:
 
 
 def _erased(store: Store, cut: CausalContext | None) -> VersionVector:
-    """What was deleted, by deletes in the cut alone if there is one."""
+    """Return the deleted dots. If `cut` is given, only the deletes in it count."""
     return VersionVector.of_runs(
         target
         for dot, entry in store.items()
@@ -336,7 +347,7 @@ def _copy_seen(store: Store, seen: CausalContext, target: Store) -> Iterator[Non
 
 
 def _length_in(seen: CausalContext, dot: Dot, run: Run) -> int:
-    """How many of a run's first elements were seen: what followed may have become one run with them since."""
+    """Return the length of the run's prefix that is in `seen`. Later inserts may have been coalesced into the run."""
     if dot not in seen:
         return 0
     actor, number = dot

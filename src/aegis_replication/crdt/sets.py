@@ -1,4 +1,4 @@
-"""Is it in, when one added it and another removed it at once? Sets: grow-only, two-phase, add or remove wins; a bag."""
+"""Grow-only, two-phase, add-wins and remove-wins sets, and a multiset."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar
@@ -14,20 +14,21 @@ from aegis_replication.vector_clock import Dot
 from aegis_replication.vector_clock.codec import count
 
 NO_DOTS: Store = {}
-"""The leaf of an element that isn't there. Never changed."""
+"""The leaf of an absent element. Must not be mutated."""
 
 
 class ElementSet(Replica):
-    """What all sets share: element -> dot -> payload, and reading."""
+    """The base class of sets, which provides the read operations. The store maps element -> dot -> payload."""
 
     __slots__ = ()
     SHAPE: ClassVar[Shape] = Shape.MAP
 
     def value(self) -> set[Any]:
+        """Return the elements as a new set."""
         return {element for element, leaf in self._store.items() if self._is_in(leaf)}
 
     def elements(self) -> list[Any]:
-        """The elements in the order of their bytes."""
+        """Return the elements, sorted by their encoding."""
         return sorted(self.value(), key=canonical)
 
     def __contains__(self, element: object) -> bool:
@@ -41,10 +42,12 @@ class ElementSet(Replica):
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
+        """Return whether the store has visible content."""
         return any(map(cls._is_in, store.values()))
 
     @staticmethod
     def read_payload(plain: Any) -> bool:
+        """Validate a decoded payload and return its stored form."""
         return read_bool(plain)
 
     @staticmethod
@@ -52,7 +55,7 @@ class ElementSet(Replica):
         return bool(leaf)
 
     def _replace(self, element: Key, payload: Any, gone: list[Dot]) -> Delta:
-        """A new dot in place of those `gone`; the others of the element stay beside it."""
+        """Replace the element's dots `gone` with one new dot, keeping its other dots."""
         old = self._store.get(element, NO_DOTS)
         dot = self._mint()
         new = {dot: payload}
@@ -70,13 +73,16 @@ class ElementSet(Replica):
 
 
 class GSet(ElementSet):
-    """Only grows. In a map, removing its key takes what was seen of it."""
+    """A grow-only set. In an ORMap, removing its key removes the observed adds."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "GSet"
 
     def add(self, element: Any) -> Delta:
-        """Adds it; an element that is in is not added again, but in a map, where a remove may take what it saw."""
+        """Add an element and return the delta.
+
+        Adding a present element does nothing, except in an ORMap, where the add must survive a concurrent removal.
+        """
         element = checked_key(element)
         old = self._store.get(element, NO_DOTS)
         if old and self._parent is None:
@@ -85,26 +91,27 @@ class GSet(ElementSet):
 
 
 class TwoPSet(ElementSet):
-    """What was removed once never comes back."""
+    """A two-phase set: a removed element leaves a permanent tombstone and can't be added again."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "TwoPSet"
     IS_RESETTABLE: ClassVar[bool] = False
 
     def add(self, element: Any) -> Delta:
-        """Adds it, unless it is in or was removed."""
+        """Add an element unless it is present or was removed, and return the delta."""
         element = checked_key(element)
         if element in self._store:
             return self._emit({})
         return self._replace(element, True, [])
 
     def remove(self, element: Any) -> Delta:
-        """Removes an element that is in, for ever."""
+        """Permanently remove an element if it is present, and return the delta."""
         element = checked_key(element)
         leaf = self._store.get(element, NO_DOTS)
         return self._replace(element, False, [*leaf]) if self._is_in(leaf) else self._emit({})
 
     def is_removed(self, element: Any) -> bool:
+        """Return whether the element has been removed."""
         return not all(self._store.get(checked_key(element), NO_DOTS).values())
 
     @staticmethod
@@ -113,15 +120,16 @@ class TwoPSet(ElementSet):
 
 
 class ORSet(ElementSet):
-    """Add wins: a remove takes the adds that it saw, and only those. Removing leaves no trace but in the context.
+    """An observed-remove set, in which an add wins over a concurrent remove. Removal leaves no tombstone.
 
-    With a read context, a remove takes what that client had read, and an add replaces only that.
+    With a read `context`, an update supersedes only the adds that the client had read.
     """
 
     __slots__ = ()
     NAME: ClassVar[str] = "ORSet"
 
     def add(self, element: Any, *, context: CausalContext | None = None) -> Delta:
+        """Add an element and return the delta."""
         if type(element) is not str or not element.isascii():
             element = checked_key(element)
         old = self._store.get(element)
@@ -134,7 +142,7 @@ class ORSet(ElementSet):
         return self._replace(element, True, self._observed(old, context))
 
     def update(self, elements: Iterable[Any]) -> Delta:
-        """Adds them all, in one delta: several times faster than one by one."""
+        """Add several elements and return one delta. This is several times faster than repeated calls to `add`."""
         keys = list(dict.fromkeys(map(checked_key, several("elements", elements))))
         if not keys:
             return self._emit({})
@@ -147,29 +155,33 @@ class ORSet(ElementSet):
         return self._emit(fragment, gone)
 
     def remove(self, element: Any, *, context: CausalContext | None = None) -> Delta:
-        """Removes it as far as it was seen; nothing happens if it isn't in."""
+        """Remove the observed adds of an element, if any, and return the delta. A concurrent add wins."""
         element = checked_key(element)
         return self._drop(element, self._observed(self._store.get(element, NO_DOTS), context))
 
     def clear(self) -> Delta:
-        """Removes all that was seen."""
+        """Remove all observed adds and return the delta."""
         gone = {element: [*leaf] for element, leaf in self._store.items()}
         self._store.clear()
         return self._emit({element: {} for element in gone}, [dot for dots in gone.values() for dot in dots])
 
 
 class RWSet(ElementSet):
-    """Remove wins: an element is in if every remove of it was known to an add. `collect` drops old removes."""
+    """A remove-wins set: an element is present only if each of its removes was observed by an add.
+
+    Removal leaves a tombstone, which `collect` drops.
+    """
 
     __slots__ = ()
     NAME: ClassVar[str] = "RWSet"
 
     def add(self, element: Any, *, context: CausalContext | None = None) -> Delta:
+        """Add an element and return the delta. A concurrent remove wins."""
         element = checked_key(element)
         return self._replace(element, True, self._observed(self._store.get(element, NO_DOTS), context))
 
     def remove(self, element: Any, *, context: CausalContext | None = None) -> Delta:
-        """Removes it, also against adds elsewhere that did not know of this remove."""
+        """Remove an element, overriding concurrent adds, and return the delta."""
         element = checked_key(element)
         return self._replace(element, False, self._observed(self._store.get(element, NO_DOTS), context))
 
@@ -179,10 +191,10 @@ class RWSet(ElementSet):
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
-        """A stable remove goes together with the adds that it beat, all of which every replica has seen.
+        """Drop stable tombstones and the adds that they override. Return the number of entries removed.
 
-        An add that is not below the cut may have seen the remove, and only the delta that would say so is missing: then
-        both wait for a later cut.
+        An add outside the cut may have observed the remove in a delta that hasn't arrived, so both are kept until a
+        later cut.
         """
         gone_count = 0
         for element, leaf in [*store.items()]:
@@ -199,33 +211,37 @@ class RWSet(ElementSet):
 
 
 class Bag(ElementSet):
-    """A set that counts: each element is in so many times. `discard` takes all that was seen, exactly."""
+    """A multiset, which keeps a resettable count for each element."""
 
     __slots__ = ("_open",)
     NAME: ClassVar[str] = "Bag"
 
     def add(self, element: Any, times: int = 1) -> Delta:
+        """Add `times` occurrences of an element and return the delta."""
         return self._change(checked_key(element), count(times, "times", least=1), 0)
 
     def remove(self, element: Any, times: int = 1) -> Delta:
-        """Takes it out so many times, at most as often as it is in."""
+        """Remove up to `times` occurrences of an element and return the delta."""
         element = checked_key(element)
         taken = min(count(times, "times", least=1), self.count(element))
         return self._change(element, 0, taken) if taken else self._emit({})
 
     def discard(self, element: Any, *, context: CausalContext | None = None) -> Delta:
+        """Undo the element's observed updates, or only those in the read `context`, and return the delta."""
         element = checked_key(element)
         return self._drop(element, self._observed(self._store.get(element, NO_DOTS), context))
 
     def count(self, element: Any) -> int:
-        """How often it is in. Concurrent removes may have taken more than there was: then 0."""
+        """Return the number of occurrences, or 0 if concurrent removes exceed the adds."""
         leaf = self._store.get(checked_key(element), NO_DOTS)
         return max(0, net(leaf))
 
     def value(self) -> dict[Any, int]:  # type: ignore[override]  # a bag's value is its counts
+        """Return a dict of the elements and their counts."""
         return {element: self.count(element) for element, leaf in self._store.items() if self._is_in(leaf)}
 
     def elements(self) -> list[Any]:
+        """Return each element as often as it occurs, sorted by encoding."""
         return [each for element, times in sorted(self.value().items(), key=_by_bytes) for each in [element] * times]
 
     def __len__(self) -> int:
@@ -237,14 +253,17 @@ class Bag(ElementSet):
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
+        """Return the later of two totals of one dot."""
         return larger(dot, mine, theirs)
 
     @staticmethod
     def read_payload(plain: Any) -> Any:
+        """Validate a decoded payload and return its stored form."""
         return read_pair(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
+        """Compact the totals in the stable cut and return the number of entries removed."""
         gone_count = 0
         for element, leaf in [*store.items()]:
             folded = dict(leaf)
@@ -255,14 +274,14 @@ class Bag(ElementSet):
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._begin(store, context, stable, settings)
-        # Where the next change of an element is counted, while it is open and not discarded.
+        # The round that receives each element's next update, unless it has been closed or discarded.
         self._open: dict[Key, Round] = {}
 
     def _change(self, element: Key, plus: int, minus: int) -> Delta:
         round = self._open.get(element)
         leaf = self._store.get(element, NO_DOTS)
         if round is None or not round.is_open or round.dot not in leaf:
-            # Those that were shipped are done with.
+            # Drop the closed rounds.
             self._open = {key: each for key, each in self._open.items() if each.is_open}
             round = self._open[element] = Round(self._mint(), {element: {}})
             self._rounds.append(round)

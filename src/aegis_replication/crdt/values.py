@@ -1,7 +1,7 @@
-"""Which elements, keys and values may a replicated type hold, so that equal means equal on every replica?
+"""Validation and canonical forms of elements, keys and values, so that all replicas agree on equality.
 
-Python takes 1, 1.0 and True for one dictionary key; their bytes differ. So elements and keys are text, whole numbers,
-bytes and tuples of these, and a value that could be changed from outside is kept as its bytes.
+Python treats 1, 1.0 and True as one dict key, but their encodings differ. Elements and keys are therefore limited to
+str, int, bytes and tuples of these. Mutable values are stored in encoded form.
 """
 
 from typing import Any, Final, TypeAlias
@@ -17,7 +17,7 @@ Key: TypeAlias = str | int | bytes | tuple[Any, ...]
 """An element of a set, or a key of a map."""
 
 Stamp: TypeAlias = int | HybridTimestamp
-"""When a value was set: a whole number in any unit that all replicas share, or a hybrid clock's stamp."""
+"""The time of a write: an integer in a unit that all replicas share, or a HybridTimestamp."""
 
 VALUE: Final = Carrier("a replicated value", has_bytes=True, has_infinity=False, has_scalar_keys=False)
 _ENCODER: Final = msgspec.msgpack.Encoder(order="deterministic")
@@ -30,7 +30,7 @@ class Frozen(msgspec.Struct, frozen=True, gc=False):
 
 
 def checked_key(key: Any) -> Key:
-    """`key`, if it is one. InvalidArgument: a float or a bool (each equals an int in Python), or anything mutable."""
+    """Return a valid key. Raises InvalidArgument for floats, bools (both can equal ints) and mutable types."""
     kind = type(key)
     if kind is str:
         if not key.isascii() and not is_unicode(key):
@@ -50,12 +50,12 @@ def checked_key(key: Any) -> Key:
 
 
 def read_key(plain: Any) -> Key:
-    """A key as it came out of bytes, where tuples are lists."""
+    """Validate a decoded key, converting lists back to tuples."""
     return checked_key(_tuples(plain))
 
 
 def freeze(value: Any) -> Any:
-    """`value` as it is kept: as it is, or Frozen. UnencodableValue: some part would come back as something else."""
+    """Return the immutable stored form of a value. Raises UnencodableValue if it would not round-trip."""
     kind = type(value)
     if (kind is str and value.isascii()) or value is None or kind is bool or kind is bytes:
         return value
@@ -64,28 +64,29 @@ def freeze(value: Any) -> Any:
 
 
 def thaw(kept: Any) -> Any:
-    """The value again; a list or a dict comes as a fresh copy."""
+    """Return the value of a stored form. Lists and dicts are new copies."""
     return msgspec.msgpack.decode(kept.encoded) if type(kept) is Frozen else kept
 
 
 def plain(kept: Any) -> Any:
-    """What stands for a kept value in bytes."""
+    """Return the serializable form of a stored value."""
     return msgspec.Raw(kept.encoded) if type(kept) is Frozen else kept
 
 
 def canonical(kept: Any) -> bytes:
-    """The bytes of a key or a kept value; they order what has no order of its own."""
+    """Return the canonical encoding of a key or a stored value, which also serves as its sort key."""
     return kept.encoded if type(kept) is Frozen else _ENCODER.encode(kept)
 
 
 def stamp_of(timestamp: Stamp | None) -> tuple[int, int]:
+    """Return a timestamp as (physical, logical). None becomes (0, 0)."""
     if type(timestamp) is HybridTimestamp:
         return timestamp.physical_ms, timestamp.logical
     return (0, 0) if timestamp is None else (count(timestamp, "timestamp"), 0)
 
 
 def json_view(value: Any) -> Any:
-    """`value` as JSON can say it: sets sorted, maps with other keys than text as pairs, bytes as base64."""
+    """Prepare a value for JSON: sets become sorted lists, and dicts with non-string keys become lists of pairs."""
     if isinstance(value, set | frozenset):
         return [json_view(each) for each in sorted(value, key=canonical)]
     if isinstance(value, dict):
