@@ -17,7 +17,7 @@ class AtLoopEnd:
         self._callback: Callable[[], None] | None = callback
         self._generator = self._wait()
         with suppress(StopIteration):
-            self._generator.asend(None).send(None)
+            self._generator.__anext__().send(None)
 
     def cancel(self) -> None:
         """Remove the callback."""
