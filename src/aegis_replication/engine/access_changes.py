@@ -15,7 +15,7 @@ SPREAD_MS: Final = 1_000.0
 
 
 class AccessChanges:
-    """The changes of access rules that a leader has logged and not answered."""
+    """The `Service` for ACCESS requests: lists users, and logs changes of the access rules."""
 
     __slots__ = ("_raft", "waiting")
 
@@ -38,19 +38,24 @@ class AccessChanges:
         else:
             self.waiting.append((raft.configuration_index, now_ms + SPREAD_MS, caller))
 
-    def answer_done(self, now_ms: float, replies: list[Reply]) -> None:
-        """Answer the committed changes that all connected members hold, or that have waited long enough for that."""
+    def poll(self, now_ms: float, replies: list[Reply]) -> bool:
+        """Answer the committed changes that all connected members hold, or that have waited SPREAD_MS for them.
+
+        Returns whether changes are still pending.
+        """
         raft, role = self._raft, self._raft.current_role
         while self.waiting and isinstance(role, Leader):
             index, until_ms, caller = self.waiting[0]
             lagging = {node for node in raft.configuration.members if role.replication.matches.get(node, 0) < index}
             if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.introductions)):
-                return
+                break
             del self.waiting[0]
             answer = AccessReply(list_users(raft.configuration.access), tuple(sorted(lagging)))
             reply_results([caller], [answer], replies)
+        return bool(self.waiting)
 
-    def give_up(self, replies: list[Reply]) -> None:
-        """Answer that the fate of all changes is unknown, as this replica no longer leads."""
+    def fail_pending(self, replies: list[Reply]) -> list[Caller]:
+        """Answer that the outcome of all pending changes is unknown."""
         replies += [reply_error(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
         self.waiting = []
+        return []

@@ -29,7 +29,7 @@ Replies = list[Reply]
 
 
 class Administration:
-    """The operators' requests of one group that have no answer yet. Only its leader has any."""
+    """The `Service` for ADMIN requests: membership changes, leadership transfers and the member list."""
 
     __slots__ = ("_addresses", "_changes", "_handovers", "_raft", "_refused")
 
@@ -44,11 +44,6 @@ class Administration:
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
         self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
 
-    @property
-    def is_waited_for(self) -> bool:
-        """Whether there are requests without an answer."""
-        return bool(self._changes or self._handovers)
-
     def note_refusal(self, node: NodeId, reason: str) -> None:
         """Remember why `node` is refused, "" if it isn't, so that operators see why a member doesn't catch up."""
         if reason and node in self._raft.configuration.members:
@@ -56,7 +51,7 @@ class Administration:
         else:
             self._refused.pop(node, None)
 
-    def on_request(self, body: bytes, caller: Caller, replies: Replies) -> None:
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: Replies) -> None:
         """Take an operator's request. It is answered at once if it is refused or needs no change."""
         try:
             request = decode_admin(body)
@@ -88,8 +83,8 @@ class Administration:
         else:
             self._reply_members(caller, replies)
 
-    def answer_done(self, replies: Replies) -> None:
-        """Answer the requests whose change is committed, and those whose hand-over failed."""
+    def poll(self, now_ms: float, replies: Replies) -> bool:
+        """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
         if raft.handover is None:
             for target, caller in self._handovers:
@@ -106,14 +101,16 @@ class Administration:
                 self._reply_members(caller, replies)
             else:
                 self._changes.append((index, caller))
+        return bool(self._changes or self._handovers)
 
-    def give_up(self, replies: Replies) -> None:
-        """Answer all requests, as this replica no longer leads: hand-overs are done, the fate of changes is unknown."""
+    def fail_pending(self, replies: Replies) -> list[Caller]:
+        """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
         for target, caller in self._handovers:
             replies.append(reply_error(caller, wire.OK, target))
         for _, caller in self._changes:
             replies.append(reply_error(caller, wire.UNKNOWN, "the leader stepped down first"))
         self._handovers, self._changes = [], []
+        return []
 
     # --- answers ---
 

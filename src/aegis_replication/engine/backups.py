@@ -5,25 +5,26 @@ from typing import Final
 from aegis_replication import wire
 from aegis_replication.consensus.raft import Raft
 from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_results
+from aegis_replication.engine.snapshots import Snapshots
 from aegis_replication.errors import Overloaded
 from aegis_replication.ids import LogIndex
-from aegis_replication.log import Kind, SnapshotMeta
+from aegis_replication.log import Kind
 
 WAITING_MAX: Final = 16
 """How many requests for a backup may wait in one group. The next one is refused."""
 
 
 class Backups:
-    """The requests for a backup of one group. Only its leader has any."""
+    """The `Service` for BACKUP requests that ask for a new snapshot."""
 
-    __slots__ = ("_raft", "waiting")
+    __slots__ = ("_raft", "_snapshots", "waiting")
 
-    def __init__(self, raft: Raft) -> None:
-        self._raft = raft
+    def __init__(self, raft: Raft, snapshots: Snapshots) -> None:
+        self._raft, self._snapshots = raft, snapshots
         # Each request, with the index of the entry that its snapshot must hold.
         self.waiting: list[tuple[LogIndex, Caller]] = []
 
-    def add(self, caller: Caller, replies: list[Reply]) -> None:
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
         """Let a request wait for a snapshot, or refuse it.
 
         It appends an empty entry. Once that is committed, it is certain that this replica led when the request came,
@@ -40,20 +41,19 @@ class Backups:
             return
         self.waiting.append((entry.index, caller))
 
-    def answer_saved(self, saved: SnapshotMeta | None, replies: list[Reply]) -> None:
-        """Answer the requests that the newest snapshot on disk, `saved`, is late enough for: tell them which it is."""
-        if saved is None:
-            return
-        served = [caller for wanted, caller in self.waiting if wanted <= saved.index]
-        if served:
+    def poll(self, now_ms: float, replies: list[Reply]) -> bool:
+        """Send the newest snapshot's id to the callers whose entry it includes. Returns whether others still wait."""
+        saved = self._snapshots.newest
+        if saved is not None and (served := [caller for wanted, caller in self.waiting if wanted <= saved.index]):
             reply_results(served, [(saved.term, saved.index)] * len(served), replies)
             self.waiting = [each for each in self.waiting if each[0] > saved.index]
+        return bool(self.waiting)
 
     def needs_snapshot(self, applied: LogIndex) -> bool:
         """Whether a snapshot of the state after entry `applied` would serve a request that waits."""
         return any(wanted <= applied for wanted, _ in self.waiting)
 
-    def fail(self, replies: list[Reply], full: str) -> None:
+    def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
         """Refuse all requests, as a snapshot could not be saved. `full` says why if the disk has no room, else ""."""
         for _, caller in self.waiting:
             if full:
@@ -64,8 +64,8 @@ class Backups:
                 replies.append(reply_error(caller, wire.DROPPED, why))
         self.waiting = []
 
-    def give_up(self) -> list[Caller]:
-        """Forget all requests, as another replica leads now, and return who made them."""
+    def fail_pending(self, replies: list[Reply]) -> list[Caller]:
+        """Drop all requests, and return their callers, who can ask the next leader."""
         callers = [caller for _, caller in self.waiting]
         self.waiting = []
         return callers

@@ -21,6 +21,7 @@ from aegis_replication.engine.lifting import lift_revision
 from aegis_replication.engine.reads import Reads
 from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid
 from aegis_replication.engine.restoring import MachineStart, restore_machine
+from aegis_replication.engine.services import Service
 from aegis_replication.engine.snapshot_flow import SnapshotFlow
 from aegis_replication.engine.snapshot_sending import Pace, SnapshotSending
 from aegis_replication.engine.snapshots import Snapshots
@@ -49,8 +50,9 @@ class Replica:
         "_is_mistaken",
         "_led_term",
         "_members",
+        "_pending_kinds",
+        "_services",
         "_warned_pythons",
-        "access_changes",
         "addresses",
         "administration",
         "backups",
@@ -116,14 +118,11 @@ class Replica:
         self.wall_ms = 0
         # Where the clients of each node connect; shared by all replicas of the engine.
         self.addresses = addresses
-        self.access_changes = AccessChanges(self.raft)
-        self.administration = Administration(self.raft, addresses)
         # Whether the nodes to speak with, or their addresses, may have changed since the engine told the host.
         self.has_new_members = True
         # The configuration in force, and the members of all configurations, when `collect` was called last.
         self._configuration: Configuration | None = None
         self._members: frozenset[NodeId] | None = None
-        self.backups = Backups(self.raft)
         self.programs = MemberPrograms(self.machine)
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._is_mistaken = False
@@ -160,6 +159,16 @@ class Replica:
             restore_pieces=spec.limits.restore_pieces,
             restoring=start.restoring,
         )
+        self.administration = Administration(self.raft, addresses)
+        self.backups = Backups(self.raft, self.snapshots)
+        # The service for each kind of request, in polling order.
+        self._services: dict[int, Service] = {
+            wire.BACKUP: self.backups,
+            wire.ACCESS: AccessChanges(self.raft),
+            wire.ADMIN: self.administration,
+        }
+        # The kinds whose service may have pending requests. The other services aren't polled.
+        self._pending_kinds: set[int] = set()
 
     @property
     def applied(self) -> LogIndex:
@@ -210,12 +219,9 @@ class Replica:
         try:
             if event.kind == wire.COMMAND:
                 self._take_command(event.body, caller, effects)
-            elif event.kind == wire.ADMIN:
-                self.administration.on_request(event.body, caller, effects.replies)
-            elif event.kind == wire.ACCESS:
-                self.access_changes.on_request(event.body, caller, self.now_ms, effects.replies)
-            elif event.kind == wire.BACKUP:
-                self.backups.add(caller, effects.replies)
+            elif event.kind in self._services:
+                self._pending_kinds.add(event.kind)
+                self._services[event.kind].on_request(event.body, caller, self.now_ms, effects.replies)
             elif event.kind in wire.OBJECT_KINDS:
                 raise InvalidCommand(f"group {self.group} holds no objects: name the node's own group")
             else:
@@ -316,7 +322,7 @@ class Replica:
     def on_snapshot_failed(self, effects: Effects) -> None:
         """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""
         self.snapshots.on_failed()
-        self.backups.fail(effects.replies, self.full)
+        self.backups.on_snapshot_failed(effects.replies, self.full)
 
     # --- one turn ---
 
@@ -335,7 +341,8 @@ class Replica:
         self._compare_states(effects)
         self._advance_machine(effects)
         # Requests are answered after entries were applied, since that is what most of them wait for.
-        self._answer_waiting(effects)
+        if self._pending_kinds:
+            self._poll_services(effects)
         if self.waits is not None and self.waits.waiters:
             self._resume_waiters(self.waits, effects)
         self._note_members(effects)
@@ -395,16 +402,13 @@ class Replica:
             if not self.commands.unapplied:
                 self.snapshot_flow.save_if_due(self.now_ms, effects)
 
-    def _answer_waiting(self, effects: Effects) -> None:
-        """Answer the requests for backups and the operators' requests that are done."""
-        if self.backups.waiting:
-            self.backups.answer_saved(self.snapshots.newest, effects.replies)
-            if self.backups.needs_snapshot(self.commands.applied):
-                self.snapshot_flow.save(effects)
-        if self.access_changes.waiting:
-            self.access_changes.answer_done(self.now_ms, effects.replies)
-        if self.administration.is_waited_for:
-            self.administration.answer_done(effects.replies)
+    def _poll_services(self, effects: Effects) -> None:
+        """Poll the services that have pending requests, and start a snapshot if a backup needs one."""
+        for kind, service in self._services.items():
+            if kind in self._pending_kinds and not service.poll(self.now_ms, effects.replies):
+                self._pending_kinds.remove(kind)
+        if self.backups.needs_snapshot(self.commands.applied):
+            self.snapshot_flow.save(effects)
 
     def _resume_waiters(self, waits: LockWaits, effects: Effects) -> None:
         """Try the requests again that need wait no longer for a lock."""
@@ -474,10 +478,10 @@ class Replica:
     def _give_up(self, effects: Effects) -> None:
         """Answer all callers that wait for this replica as leader. What becomes of their requests, another decides."""
         replies = effects.replies
-        self.administration.give_up(replies)
-        self.access_changes.give_up(replies)
+        redirected = [caller for each in reversed(self._services.values()) for caller in each.fail_pending(replies)]
+        self._pending_kinds.clear()
         self.commands.refuse_waiting(self.not_leader, effects)
-        replies.extend(self.not_leader(caller) for caller in self.backups.give_up())
+        replies.extend(self.not_leader(caller) for caller in redirected)
         self.commands.abandon_entries(effects)
         replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
         if self.waits is not None:

@@ -20,9 +20,9 @@ def _without_note(make: Any, *arguments: Any, interventions: Any, **options: Any
     return configuration
 
 
-def _add_without_round(add: Any, backups: Backups, caller: Any, replies: Any) -> None:
+def _add_without_round(on_request: Any, backups: Backups, body: bytes, caller: Any, *arguments: Any) -> None:
     before = backups._raft.log.committed
-    add(backups, caller, replies)
+    on_request(backups, body, caller, *arguments)
     backups.waiting = [(min(wanted, before) if who is caller else wanted, who) for wanted, who in backups.waiting]
 
 
@@ -55,7 +55,7 @@ OFFLINE = (
     Mutant(
         "backup_without_round",
         "a leader gives out its state as a backup without asking whether it still leads",
-        (around(Backups, "add", _add_without_round),),
+        (around(Backups, "on_request", _add_without_round),),
     ),
     Mutant(
         "old_members_restored",
