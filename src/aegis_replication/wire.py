@@ -5,7 +5,7 @@ A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind a
 
 from collections.abc import Callable
 from struct import Struct as Layout
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -57,22 +57,82 @@ NODE_MESSAGE: Final = 13  # between nodes, not replicas: an array that begins wi
 ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the other one answers with one
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
-COMMAND, QUERY, STATUS, PING, ADMIN, READ, BACKUP, ROUTES, MANAGE = range(16, 25)
-OBJECT_KINDS: Final = (25, 26)
-OBJECT_UPDATE, OBJECT_QUERY = OBJECT_KINDS
-LOGIN, ACCESS, SHARD_BACKUP = range(27, 30)
-REQUEST_KINDS: Final = frozenset(
-    (COMMAND, QUERY, STATUS, ADMIN, READ, BACKUP, ROUTES, MANAGE, *OBJECT_KINDS, LOGIN, ACCESS, SHARD_BACKUP)
-)
-"""The requests that reach a node. Its ports answer a PING themselves."""
-
+PING: Final = 19  # answered by the client port; the requests that reach the node are in REQUESTS
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
 HELLO: Final = 255
 
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
-FEATURES: Final = COMPARES_STATES | SERVES_OBJECTS | CHECKS_ACCESS
+
+Route: TypeAlias = Literal[
+    "node",  # the node itself, without the engine
+    "machine",  # the state machine of the named group; for a shard, GENERATION precedes the body
+    "group",  # a service on the leader of the named group
+    "home",  # a service on the leader of the home group: the only group, or the catalog
+    "sharding",  # the sharded engine; a cluster without shards refuses the request
+    "objects",  # the node's replicated objects
+]
+"""The part of a node that handles a kind of request."""
+
+
+class Feature(NamedTuple):
+    """A capability that older nodes lack."""
+
+    bit: int  # in `Hello.features`
+    name: str  # completes "a program that knows no ..."
+
+
+class RequestKind(msgspec.Struct, frozen=True):
+    """How clients, ports, access control and the engine treat one kind of request."""
+
+    number: int  # on the wire
+    label: str  # for logs, which must not show keys or values
+    route: Route
+    large: bool = False  # may carry values, so the lower size limit for other requests doesn't apply
+    public: bool = False  # allowed for every user; otherwise admin-only, unless `Permissions` has a rule
+    audited: bool = False  # written to the audit log
+    mutates: bool = False  # may change state, so a lost reply leaves the outcome unknown
+    feature: Feature | None = None  # a client sends the request only to nodes that announce this feature
+
+
+REQUESTS: Final[dict[int, RequestKind]] = {}
+"""The kinds of requests that reach a node, by number."""
+
+
+def _add(kind: RequestKind) -> int:
+    """Add a row to REQUESTS, and return its number."""
+    assert kind.number not in (*REQUESTS, PING, REPLY, HELLO), f"packet kind {kind.number} is in use"
+    REQUESTS[kind.number] = kind
+    return kind.number
+
+
+_OBJECTS: Final = Feature(SERVES_OBJECTS, "objects")
+_USERS: Final = Feature(CHECKS_ACCESS, "users")
+
+COMMAND = _add(RequestKind(16, "a write", "machine", large=True, mutates=True))
+QUERY = _add(RequestKind(17, "a read", "machine", large=True))
+STATUS = _add(RequestKind(18, "a status request", "node", public=True))
+ADMIN = _add(RequestKind(20, "an order", "group", audited=True, mutates=True))
+READ = _add(RequestKind(21, "a read", "machine", large=True))
+BACKUP = _add(RequestKind(22, "a backup", "home", audited=True))
+ROUTES = _add(RequestKind(23, "a request for routes", "sharding", public=True))
+MANAGE = _add(RequestKind(24, "an order", "sharding", audited=True, mutates=True))
+OBJECT_UPDATE = _add(RequestKind(25, "an update of an object", "objects", large=True, mutates=True, feature=_OBJECTS))
+OBJECT_QUERY = _add(RequestKind(26, "a read of objects", "objects", large=True, feature=_OBJECTS))
+LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS))
+ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS))
+SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
+
+
+def routed_to(*routes: Route) -> tuple[int, ...]:
+    """Return the numbers of the request kinds that have one of these routes."""
+    return tuple(kind.number for kind in REQUESTS.values() if kind.route in routes)
+
+
+REQUEST_KINDS: Final = frozenset(REQUESTS)
+OBJECT_KINDS: Final = routed_to("objects")
+FEATURES: Final = COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
 """The bits that this program sets in `Hello.features`."""
 
 REPORTS_ORIGIN: Final = 1 << 7

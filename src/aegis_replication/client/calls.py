@@ -135,7 +135,7 @@ class Call:
             return self.asked is not LIST_USERS
         if self.kind == wire.MANAGE:
             return not (isinstance(self.asked, Describe) or getattr(self.asked, "is_dry_run", False))
-        return self.kind in (wire.COMMAND, wire.ADMIN) and self.sender is not None
+        return wire.REQUESTS[self.kind].mutates and self.sender is not None
 
     @property
     def what(self) -> str:

@@ -26,7 +26,6 @@ from aegis_replication.client.calls import (
     unanswered,
 )
 from aegis_replication.client.links import Connector, Link, Links, ignore_error
-from aegis_replication.consensus.introduction import CHECKS_ACCESS
 from aegis_replication.errors import (
     AegisError,
     ChangeRefused,
@@ -136,14 +135,16 @@ class Exchange:
         if call.is_unsure and call.asked is OPEN_SESSION:
             self.fail(call, unanswered(call, "its answer was lost"))
             return
-        if call.kind == wire.ACCESS and not (hello := link.connection.hello).features & CHECKS_ACCESS:
-            self.fail(call, ChangeRefused(f"{hello.node} runs a program that knows no users: upgrade it first"))
+        kind = wire.REQUESTS[call.kind]
+        if kind.feature and not (hello := link.connection.hello).features & kind.feature.bit:
+            why = f"{hello.node} runs a program that knows no {kind.feature.name}: upgrade it first"
+            self.fail(call, ChangeRefused(why))
             return
         call.link = link
         sender = call.sender
         if sender is not None and not sender.patience.timed_call:
             sender.patience.start_timing(call.number, self.loop.time())
-        body = generation + call.body if generation and call.kind != wire.ADMIN else call.body
+        body = generation + call.body if generation and kind.route == "machine" else call.body
         try:
             link.connection.send(wire.encode_request(call.kind, group, call.number, body))
         except LimitExceeded as error:

@@ -44,7 +44,7 @@ from aegis_replication.shard.reports import Report, Settle
 if TYPE_CHECKING:
     from aegis_replication.engine.objects.service import ObjectService
 
-_ABOUT_SHARDS: Final = (wire.ROUTES, wire.MANAGE, wire.SHARD_BACKUP)
+_SHARDING_KINDS: Final = wire.routed_to("sharding")
 
 
 class ReplicationEngine:
@@ -72,7 +72,6 @@ class ReplicationEngine:
         "origin",
         "recorder",
         "replicas",
-        "strays",
     )
 
     def __init__(
@@ -104,8 +103,6 @@ class ReplicationEngine:
         # The peers that know a later configuration and refuse this node.
         self._refusers: set[NodeId] = set()
         self.recorder = Recorder(remember)
-        # How many events came for groups that this node doesn't have.
-        self.strays = 0
         self._effects = no_effects()
         self._wall_clock = SteadyWallClock()
         # The replicas that had an event since the last `take_effects`, or have more to do.
@@ -297,9 +294,7 @@ class ReplicationEngine:
     def _replica(self, group: GroupId) -> Replica | None:
         """Return the replica that an event is for, and have `take_effects` look at it; None if there is none."""
         replica = self.replicas.get(group)
-        if replica is None:
-            self.strays += 1
-        elif group not in self._dirty:
+        if replica is not None and group not in self._dirty:
             self._dirty[group] = replica
             if replica is not self.home:
                 replica.tick(self.now_ms, self._wall_clock.ms)
@@ -344,7 +339,7 @@ class ReplicationEngine:
 
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
-        if event.kind in _ABOUT_SHARDS:
+        if event.kind in _SHARDING_KINDS:
             why = "this cluster has no shards: begin one with [sharding], and fill it by `aegis export` and `import`"
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)

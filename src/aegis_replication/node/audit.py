@@ -16,7 +16,7 @@ from aegis_replication.shard.backups import Pause, decode_backup_request
 
 log = logging.getLogger("aegis.audit")
 
-AUDITED_KINDS: Final = frozenset((wire.ACCESS, wire.ADMIN, wire.MANAGE, wire.BACKUP, wire.SHARD_BACKUP))
+AUDITED_KINDS: Final = frozenset(kind.number for kind in wire.REQUESTS.values() if kind.audited)
 
 _CHARACTERS_MAX: Final = 4500  # of an order; the longest prefix fits, escaped
 _OUTCOMES: Final = {wire.OK: "done", wire.UNKNOWN: "unknown"}
@@ -51,7 +51,10 @@ class Audit:
 
 
 def _describe(kind: int, body: bytes) -> str:
-    """Return the order in a request of AUDITED_KINDS; "" for a question, a dry run or a malformed request."""
+    """Return the audit log's text for a request; "" for a read, a dry run or a malformed request.
+
+    A kind without a case here is logged by its label alone, because its body may hold secrets.
+    """
     try:
         if kind == wire.ACCESS:
             change = decode_access(body).change
@@ -60,9 +63,9 @@ def _describe(kind: int, body: bytes) -> str:
             return "" if body else "begin a backup"
         if kind == wire.SHARD_BACKUP:
             return "begin a backup" if isinstance(decode_backup_request(body), Pause) else ""
-        if is_description(kind, body):
-            return ""
-        order = decode_admin(body) if kind == wire.ADMIN else decode_management(body)
-        return "" if getattr(order, "is_dry_run", False) else ascii(order)
+        if kind in (wire.ADMIN, wire.MANAGE):
+            order = decode_admin(body) if kind == wire.ADMIN else decode_management(body)
+            return "" if is_description(kind, body) or getattr(order, "is_dry_run", False) else ascii(order)
+        return wire.REQUESTS[kind].label
     except InvalidArgument:
         return ""

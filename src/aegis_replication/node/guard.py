@@ -27,18 +27,6 @@ NOT_ADMITTED: Final = (
 )
 """All that a stranger is told, whatever was wrong."""
 
-# For the log, which holds no keys.
-_REQUEST_NAMES: Final = {
-    wire.COMMAND: "a write",
-    wire.QUERY: "a read",
-    wire.READ: "a read",
-    wire.OBJECT_UPDATE: "an update of an object",
-    wire.OBJECT_QUERY: "a read of objects",
-    wire.BACKUP: "a backup",
-    wire.SHARD_BACKUP: "a backup",
-    wire.ACCESS: "a request about users",
-}
-
 # No user can have these names.
 _ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
 _PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
@@ -128,7 +116,8 @@ class Guard:
                 if kind in AUDITED_KINDS:
                     self.audit.on_request(connection, request, rights.user, visitor.origin.address)
             elif objection.is_failure:
-                why = f"user {rights.user} lacks a role for {_REQUEST_NAMES.get(kind, 'an order')}"
+                label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
+                why = f"user {rights.user} lacks a role for {label}"
                 seconds = self.failures.note("denied", visitor.origin.address, why)
                 self._delay(visitor, reply_error(caller, objection.status, objection.detail), seconds)
             else:

@@ -49,7 +49,7 @@ def is_description(kind: int, body: bytes) -> bool:
             return isinstance(decode_management(body), Describe)
     except InvalidArgument:
         return False
-    return kind in (wire.STATUS, wire.ROUTES)
+    return kind in wire.REQUESTS and wire.REQUESTS[kind].public
 
 
 class Permissions:

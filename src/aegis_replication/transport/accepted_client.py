@@ -20,22 +20,14 @@ from aegis_replication.transport.sockets import as_transport, remote_address, tu
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 from aegis_replication.wire import (
-    ACCESS,
-    ADMIN,
-    BACKUP,
     LENGTH,
     LIMIT_EXCEEDED,
-    LOGIN,
-    MANAGE,
     OK,
     PING,
     REFUSED_FOR_GOOD,
     REFUSED_WHEN_FULL,
-    REQUEST_KINDS,
     REQUEST_START,
-    ROUTES,
-    SHARD_BACKUP,
-    STATUS,
+    REQUESTS,
     UNKNOWN,
     Hello,
     Request,
@@ -48,7 +40,6 @@ from aegis_replication.wire import (
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
 
-_SMALL_KINDS: Final = frozenset((STATUS, ADMIN, BACKUP, ROUTES, MANAGE, LOGIN, ACCESS, SHARD_BACKUP))
 _HEAD_BYTES: Final = REQUEST_START.size
 _SMALLEST: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
 _NIL: Final = msgspec.msgpack.encode(None)
@@ -113,7 +104,7 @@ class AcceptingPort(Protocol):
 def _sizes_by_kind(request_bytes: int) -> dict[int, int]:
     """Return the largest length of each kind of request, on a port that takes up to `request_bytes`."""
     small = min(SMALL_REQUEST_BYTES, request_bytes)
-    return {kind: small if kind in _SMALL_KINDS else request_bytes for kind in REQUEST_KINDS}
+    return {kind.number: request_bytes if kind.large else small for kind in REQUESTS.values()}
 
 
 class AcceptedClient(WatchedProtocol):
@@ -299,7 +290,7 @@ class AcceptedClient(WatchedProtocol):
         """Return why a packet's head can't be that of a request. A client whose request is too large is told so."""
         if size > (limit := self._sizes_max.get(kind, self._packet_bytes_max)):
             error = LimitExceeded("a request", size, limit)
-            if request is not None and kind in REQUEST_KINDS:
+            if request is not None and kind in REQUESTS:
                 detail = (error.what, error.size, error.limit, error.unit)
                 self.transport.write(encode_reply(request, LIMIT_EXCEEDED, msgspec.msgpack.encode(detail)))
             return error

@@ -42,6 +42,7 @@ from aegis_replication.shard.reports import Report, Settle
 _PAUSE_PERIODS: Final = 10
 """For how many periods a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
 
+_CLUSTER_KINDS: Final = wire.routed_to("home", "sharding")
 _GATHERED_MAX: Final = 512
 """So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
 
@@ -300,7 +301,7 @@ class ShardedEngine(ReplicationEngine):
                 self._take_gathered()
         elif event.kind == wire.SHARD_BACKUP:
             self.backups.on_request(event.body, (event.connection, event.number), self.now_ms, self._effects.replies)
-        elif event.group == CATALOG_GROUP or event.kind in (wire.ROUTES, wire.MANAGE, wire.ACCESS, wire.BACKUP):
+        elif event.group == CATALOG_GROUP or event.kind in _CLUSTER_KINDS:
             self._replica(CATALOG_GROUP)
             self._requests.on_cluster_request(event, self._effects)
         else:

@@ -1,5 +1,7 @@
 """Requests to a node of a sharded cluster: each is checked against the shard map before a replica gets it."""
 
+from typing import Final
+
 from aegis_replication import wire
 from aegis_replication.admin import Members, decode_admin
 from aegis_replication.engine.effects import Effects
@@ -12,6 +14,8 @@ from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgume
 from aegis_replication.management import Routes, decode_management
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import ShardMap
+
+_GROUP_KINDS: Final = wire.routed_to("group")
 
 
 class ShardRequests:
@@ -66,8 +70,8 @@ class ShardRequests:
         try:
             if shard is None or not isinstance(replica, ShardReplica):
                 effects.replies.append(reply_error(caller, wire.MOVED, [shard] if shard else []))
-            elif event.kind == wire.ADMIN:
-                if not isinstance(decode_admin(body), Members):
+            elif event.kind in _GROUP_KINDS:
+                if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):
                     raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")
                 replica.on_request(event, effects)
             else:
