@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Final
 
 from aegis_replication import wire
+from aegis_replication.client.blocking import Connection
 from aegis_replication.ids import DATA_GROUP
-from aegis_replication.processes import Connection
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.kinds import without_scheme
 from aegis_replication.transport.tls import Credentials, Tls

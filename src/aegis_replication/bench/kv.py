@@ -16,9 +16,10 @@ from aegis_replication.admin import SetLease, encode_admin
 from aegis_replication.bench.crowd import crowd
 from aegis_replication.bench.leaders import find_leaders
 from aegis_replication.bench.load import LoadPlan, LoadResult
+from aegis_replication.client.blocking import Connection, ask_status
 from aegis_replication.client.tokens import Login
 from aegis_replication.errors import AegisError, ConfigError
-from aegis_replication.processes import Connection, LocalProcesses, ask_status, local_sharding
+from aegis_replication.processes import LocalProcesses, local_sharding
 from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.tls import Tls
 

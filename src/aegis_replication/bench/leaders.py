@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 
 from aegis_replication import wire
+from aegis_replication.client.blocking import Connection, ask_status
 from aegis_replication.client.tokens import Login
 from aegis_replication.errors import ConfigError, ProtocolError, Unavailable
 from aegis_replication.ids import DATA_GROUP, GroupId
 from aegis_replication.management import Routes
-from aegis_replication.processes import Connection, ask_status
 from aegis_replication.shard.map import Shard, ShardMap, Strategy
 from aegis_replication.transport.tls import Tls
 

@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.bench.leaders import Leaders
-from aegis_replication.processes import Connection
+from aegis_replication.client.blocking import Connection
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
 

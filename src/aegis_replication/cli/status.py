@@ -11,12 +11,12 @@ from aegis_replication.cli.output import print_bytes, print_json, print_rows, sa
 from aegis_replication.cli.shard_output import headline, overview_record, say_notes
 from aegis_replication.cli.shard_status import shard_figures, shard_troubles
 from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.client.blocking import ask_overview, ask_status
 from aegis_replication.client.tokens import Login
 from aegis_replication.errors import AegisError, Unauthenticated, Unavailable
 from aegis_replication.ids import CATALOG_GROUP
 from aegis_replication.management import ShardOverview
 from aegis_replication.observability.rows import home_of, node_row, summary
-from aegis_replication.processes import ask_overview, ask_status
 from aegis_replication.state_machine.member_programs import MIXED_PYTHON, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.transport.kinds import TransportKind, kind_of, with_scheme

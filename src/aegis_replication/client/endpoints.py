@@ -6,7 +6,6 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.addresses import Address, parse_address
 from aegis_replication.transport.kinds import SCHEMES
 
-SCHEME: Final = "aegis://"
 DEFAULT_PORT: Final = 7480
 ENDPOINTS_MAX: Final = 64
 

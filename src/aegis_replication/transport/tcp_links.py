@@ -40,7 +40,6 @@ class LinkCounts(msgspec.Struct):
     dropped_unreachable: int = 0
     dropped_full: int = 0
     dropped_too_large: int = 0
-    connects: int = 0
     round_trips: Histogram = msgspec.field(default_factory=Histogram)  # seconds
 
 
@@ -359,7 +358,6 @@ class PeerLink:
             self.report.forget(self._subject(address))
         over = "" if self._kind == "tcp" else " over gRPC" if is_grpc(connection.transport) else " over TCP"
         self.report.log(f"peer={self.peer}: connected to {self.where.now}{over}")
-        self.counts.connects += 1
         self._packet_bytes_max = min(hello.limits.packet_bytes, self.own.limits.packet_bytes)
         self._transport = connection.transport
         self.hello = hello

@@ -9,9 +9,10 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication.client.blocking import ask_status
 from aegis_replication.errors import AegisError
 from aegis_replication.ids import NodeId
-from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status
+from aegis_replication.processes import LocalProcesses, NodeProcess
 
 _LOOK_SECONDS: Final = 0.02
 _ASK_SECONDS: Final = 1.0
