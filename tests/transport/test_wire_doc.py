@@ -15,12 +15,12 @@ from aegis_replication.transport.handshake import take_hello
 from aegis_replication.wire import Hello, Limits
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text(encoding="utf-8")
+SOURCE = Path(wire.__file__).read_text(encoding="utf-8")
 KINDS = {
     name: value
     for name, value in vars(wire).items()
-    if name in ("ALIVE", "PIECE", "COMMAND", "QUERY", "STATUS", "PING", "ADMIN", "READ", "BACKUP", "REPLY", "HELLO")
-    or name in ("NODE_MESSAGE", "ROUTES", "MANAGE", "LOGIN", "ACCESS", "SHARD_BACKUP")
-    or name in ("OBJECT_UPDATE", "OBJECT_QUERY", "GOSSIP")
+    if name in ("ALIVE", "PIECE", "PING", "REPLY", "HELLO", "NODE_MESSAGE", "GOSSIP")
+    or re.search(rf"^{name} = _add\(", SOURCE, re.MULTILINE)  # the rows of wire.REQUESTS
     or name.startswith(
         ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_R", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
     )
