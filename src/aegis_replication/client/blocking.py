@@ -50,13 +50,13 @@ class Connection:
     ) -> None:
         credentials, certified = load_credentials(tls), None
         is_grpc = kind_of(address) == "grpc"
+        host, _, port = without_scheme(address).rpartition(":")
         self._stream: Any = None  # the relay of a gRPC stream
         self._deadline = time.monotonic() + timeout
         try:
             if is_grpc:
                 self.socket, self._stream = _open_bridge(without_scheme(address), credentials, timeout)
             else:
-                host, _, port = without_scheme(address).rpartition(":")
                 self.socket = self._connect(NAMES.find_within(host.strip("[]"), timeout), int(port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
