@@ -6,7 +6,7 @@ from aegis_replication import wire
 from aegis_replication.access import AccessReply, change_rules, decode_access, list_users
 from aegis_replication.consensus.leader import Leader
 from aegis_replication.consensus.raft import Raft
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_refused, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_refused, reply_results, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused
 from aegis_replication.ids import LogIndex
 
@@ -56,6 +56,6 @@ class AccessChanges:
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Answer that the outcome of all pending changes is unknown."""
-        replies += [reply_error(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
+        replies += [reply_with(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
         self.waiting = []
         return []

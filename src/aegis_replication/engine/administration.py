@@ -17,7 +17,7 @@ from aegis_replication.admin import (
 from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.leader import Leader
 from aegis_replication.consensus.raft import Raft
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid, reply_refused
+from aegis_replication.engine.replies import Caller, Reply, reply_invalid, reply_refused, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.ids import LogIndex, NodeId
 from aegis_replication.log import Entry
@@ -106,9 +106,9 @@ class Administration:
     def fail_pending(self, replies: Replies) -> list[Caller]:
         """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
         for target, caller in self._handovers:
-            replies.append(reply_error(caller, wire.OK, target))
+            replies.append(reply_with(caller, wire.OK, target))
         for _, caller in self._changes:
-            replies.append(reply_error(caller, wire.UNKNOWN, "the leader stepped down first"))
+            replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down first"))
         self._handovers, self._changes = [], []
         return []
 

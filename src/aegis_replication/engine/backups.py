@@ -4,7 +4,7 @@ from typing import Final
 
 from aegis_replication import wire
 from aegis_replication.consensus.raft import Raft
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication.engine.snapshots import Snapshots
 from aegis_replication.errors import Overloaded
 from aegis_replication.ids import LogIndex
@@ -32,12 +32,12 @@ class Backups:
         """
         if len(self.waiting) >= WAITING_MAX:
             what = f"{WAITING_MAX} requests for a backup wait already: ask again later"
-            replies.append(reply_error(caller, wire.OVERLOADED, what))
+            replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         try:
             entry = self._raft.propose(Kind.NO_OP, b"")
         except Overloaded as error:
-            replies.append(reply_error(caller, wire.OVERLOADED, str(error)))
+            replies.append(reply_with(caller, wire.OVERLOADED, str(error)))
             return
         self.waiting.append((entry.index, caller))
 
@@ -58,10 +58,10 @@ class Backups:
         for _, caller in self.waiting:
             if full:
                 detail = ("DiskFull", f"the leader can't write a snapshot: {full}")
-                replies.append(reply_error(caller, wire.FAILED, detail))
+                replies.append(reply_with(caller, wire.FAILED, detail))
             else:
                 why = "the leader could not write a snapshot: its log says why"
-                replies.append(reply_error(caller, wire.DROPPED, why))
+                replies.append(reply_with(caller, wire.DROPPED, why))
         self.waiting = []
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:

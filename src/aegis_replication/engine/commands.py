@@ -12,7 +12,7 @@ from aegis_replication.engine.comparison import StateComparison
 from aegis_replication.engine.effects import Effects
 from aegis_replication.engine.intake import Intake
 from aegis_replication.engine.proposal_counts import ProposalCounts
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication.engine.snapshots import Snapshots
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.engine.stamps import StampClock
@@ -153,7 +153,7 @@ class Commands:
         why = "the leader stepped down first"
         for waiting in self._waiting.values():
             self.proposals.failed += len(waiting.callers)
-            effects.replies.extend(reply_error(caller, wire.UNKNOWN, why) for caller in waiting.callers)
+            effects.replies.extend(reply_with(caller, wire.UNKNOWN, why) for caller in waiting.callers)
         self._waiting = {}
         self.intake.taken = 0
 
@@ -209,7 +209,7 @@ class Commands:
         else:
             self.proposals.failed += len(waiting.callers)
             why = "a later leader's entry took its place"
-            effects.replies.extend(reply_error(caller, wire.DROPPED, why) for caller in waiting.callers)
+            effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in waiting.callers)
 
     def halt(self, error: IncompatibleVersion) -> None:
         """Apply nothing more: leaving out a command that this program can't read would make the replicas differ.

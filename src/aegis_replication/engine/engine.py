@@ -33,7 +33,7 @@ from aegis_replication.engine.events import (
 )
 from aegis_replication.engine.recorder import Recorder
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import reply_error
+from aegis_replication.engine.replies import reply_with
 from aegis_replication.engine.snapshot_sending import Pace
 from aegis_replication.engine.spec import GroupSpec
 from aegis_replication.engine.stamps import SteadyWallClock
@@ -346,7 +346,7 @@ class ReplicationEngine:
             return
         else:
             why = f"there is no group {event.group} on this node"
-        self._effects.replies.append(reply_error((event.connection, event.number), wire.INVALID, why))
+        self._effects.replies.append(reply_with((event.connection, event.number), wire.INVALID, why))
 
     def _on_persisted(self, event: Persisted) -> None:
         """Tell a replica that a write is on disk."""

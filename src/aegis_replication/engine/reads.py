@@ -9,7 +9,7 @@ from aegis_replication import wire
 from aegis_replication.consensus.output import Output
 from aegis_replication.consensus.raft import Raft
 from aegis_replication.engine.effects import Effects, LeasedReplies
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_invalid, reply_results, reply_with
 from aegis_replication.engine.spec import ReplicaLimits
 from aegis_replication.engine.waits import LockWaits, Waiter
 from aegis_replication.errors import InvalidArgument, NotLeader, ProtocolError
@@ -85,7 +85,7 @@ class Reads:
         limits = self._limits
         if self._count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self._count):
             what = f"{self._count:,} reads of {self._bytes:,} bytes wait already: send again later"
-            effects.replies.append(reply_error(caller, wire.OVERLOADED, what))
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         if kind == wire.QUERY:
             query = body
@@ -191,7 +191,7 @@ class Reads:
         for ticket in output.lost_reads:
             callers = self._forget(asked_leader.pop(ticket, []))
             why = "the leader was lost before it confirmed the read: ask again"
-            effects.replies.extend(reply_error(caller, wire.DROPPED, why) for caller in callers)
+            effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in callers)
 
     def can_serve(self, applied: LogIndex) -> bool:
         """Whether there are confirmed reads whose entry is applied."""

@@ -19,7 +19,7 @@ from aegis_replication.engine.effects import ConfigurationChanged, Effects, Role
 from aegis_replication.engine.events import Requested, SnapshotSaved
 from aegis_replication.engine.lifting import lift_revision
 from aegis_replication.engine.reads import Reads
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid
+from aegis_replication.engine.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication.engine.restoring import MachineStart, restore_machine
 from aegis_replication.engine.services import Service
 from aegis_replication.engine.snapshot_flow import SnapshotFlow
@@ -214,7 +214,7 @@ class Replica:
         restoring = self.snapshot_flow.restoring
         if restoring is not None and restoring.is_start:
             what = f"node {self.node} is starting ({self.loading}): ask again, or another node"
-            effects.replies.append(reply_error(caller, wire.OVERLOADED, what))
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         try:
             if event.kind == wire.COMMAND:
@@ -243,7 +243,7 @@ class Replica:
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
         if reason := self.intake.add(body, caller, self.commands.applied):
-            effects.replies.append(reply_error(caller, wire.OVERLOADED, reason))
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
     def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""
@@ -307,7 +307,7 @@ class Replica:
     def _no_room(self, caller: Caller) -> Reply:
         """Reply that this node's disk is full."""
         what = f"node {self.node} takes no writes: {self.full}, then they go on by themselves; reads go on"
-        return reply_error(caller, wire.DISK_FULL, what)
+        return reply_with(caller, wire.DISK_FULL, what)
 
     def on_persisted(self, number: int) -> None:
         """Note that write `number` and all before it are on disk."""
@@ -418,7 +418,7 @@ class Replica:
             elif self.full:
                 effects.replies.append(self._no_room(waiter.caller))
             elif reason := self.intake.add(waiter.body, waiter.caller, self.commands.applied):
-                effects.replies.append(reply_error(waiter.caller, wire.OVERLOADED, reason))
+                effects.replies.append(reply_with(waiter.caller, wire.OVERLOADED, reason))
 
     def _note_members(self, effects: Effects) -> None:
         """Tell the host of new members and of a new configuration."""
@@ -445,7 +445,7 @@ class Replica:
         if self.full and reads.ready and not self.raft.is_leader:
             what = f"node {self.node} lacks the newest entries: {self.full}. Ask another node"
             callers = reads.drop_beyond(self.raft.log.last_index)
-            effects.replies.extend(reply_error(caller, wire.OVERLOADED, what) for caller in callers)
+            effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
         if (reads.ready or reads.leased) and self.commands.unfinished_entry is None:
             reads.serve(self.commands.applied, effects)
 
@@ -497,4 +497,4 @@ class Replica:
         """Reply that this replica doesn't lead, and which one does as far as it knows."""
         leader = self.raft.leader if self.raft.leader != self.node else None
         address = self.addresses.get(leader) if leader is not None else None
-        return reply_error(caller, wire.NOT_LEADER, (leader, address))
+        return reply_with(caller, wire.NOT_LEADER, (leader, address))

@@ -19,26 +19,25 @@ Reply: TypeAlias = tuple[ConnectionNumber, bytes]
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def reply_error(caller: Caller, status: int, detail: Any) -> Reply:
-    """Reply that a request failed. `wire` lists each status, what it says of the request, and its `detail`."""
+def reply_with(caller: Caller, status: int, detail: Any) -> Reply:
+    """Return a reply with any status. `wire` lists the statuses and the `detail` that each one carries."""
     connection, request = caller
     return connection, wire.encode_reply(request, status, _encode(detail))
 
 
-reply_with = reply_error
-"""Another name of `reply_error`, for callers whose status may be OK."""
+reply_error = reply_with  # the name in earlier releases
 
 
 def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:
     """Reply that a request is malformed or too large."""
     if isinstance(error, LimitExceeded):
-        return reply_error(caller, wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit))
-    return reply_error(caller, wire.INVALID, str(error))
+        return reply_with(caller, wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit))
+    return reply_with(caller, wire.INVALID, str(error))
 
 
 def reply_refused(caller: Caller, error: AegisError) -> Reply:
     """Reply that an operator's change or hand-over was refused."""
-    return reply_error(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))
+    return reply_with(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))
 
 
 def reply_results(callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:

@@ -10,7 +10,7 @@ from aegis_replication import wire
 from aegis_replication.engine.effects import Effects, SnapshotRequest
 from aegis_replication.engine.engine import ReplicationEngine
 from aegis_replication.engine.events import Event, Persisted, Requested, Ticked
-from aegis_replication.engine.replies import reply_error
+from aegis_replication.engine.replies import reply_with
 from aegis_replication.ids import NodeId
 from aegis_replication.log import LogWrite
 
@@ -93,10 +93,10 @@ class Turn:
         for request in self.from_clients:
             # To an update of an object, DROPPED would say that no earlier copy of it has counted either.
             status = wire.OVERLOADED if request.kind == wire.OBJECT_UPDATE else wire.DROPPED
-            replies.append(reply_error((request.connection, request.number), status, why))
+            replies.append(reply_with((request.connection, request.number), status, why))
         self.from_clients = []
         for replica in self.engine.replicas.values():
-            replies += [reply_error(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
+            replies += [reply_with(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
         self._host.send_replies(replies)
 
     def carry_out(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication import wire
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import Command, Query
@@ -140,7 +140,7 @@ class LockWaits:
             self.votes["locked"] += 1
             reply_results((caller,), (Vote("locked"),), replies)
         elif not self._add(Waiter(caller, command, locks, is_prepare=True)):
-            replies.append(reply_error(caller, wire.REFUSED, _SEND_AGAIN))
+            replies.append(reply_with(caller, wire.REFUSED, _SEND_AGAIN))
         return True
 
     def _add(self, waiter: Waiter) -> bool:
@@ -175,7 +175,7 @@ class LockWaits:
             if is_blocked and waiter.holder not in self._stuck:
                 self._queue(waiter)
             elif waiter.is_prepare and self._now_ms - waiter.since_ms >= PREPARE_WAIT_MS:
-                replies.append(reply_error(waiter.caller, wire.REFUSED, _SEND_AGAIN))
+                replies.append(reply_with(waiter.caller, wire.REFUSED, _SEND_AGAIN))
             else:
                 ready.append(waiter)
         return ready

@@ -15,7 +15,7 @@ from aegis_replication.engine.objects.gossip import Gossip
 from aegis_replication.engine.objects.own_log import OwnLog, ReadPieces
 from aegis_replication.engine.objects.waits import Waits
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import reply_error
+from aegis_replication.engine.replies import reply_with
 from aegis_replication.ids import NodeId
 from aegis_replication.log import RecoveredGroup
 from aegis_replication.objects.records import Work
@@ -94,7 +94,7 @@ class ObjectService:
             case Requested():
                 if not self._queue(self._clients.on_request(event), event.body):
                     why = f"too many requests about objects wait at node {home.node}: send fewer at a time"
-                    effects.replies.append(reply_error((event.connection, event.number), wire.OVERLOADED, why))
+                    effects.replies.append(reply_with((event.connection, event.number), wire.OVERLOADED, why))
             case Received(source, _, wire.Gossip(body)):
                 self._queue(self.gossip.on_message(source, body, home.now_ms, has_room=not home.full), body)
             case Persisted():

@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication import wire
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_invalid, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_invalid, reply_results, reply_with
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.ids import CATALOG_GROUP, GroupId
@@ -74,7 +74,7 @@ class ShardBackups:
         except InvalidArgument as error:
             replies.append(reply_invalid(caller, error))
         except Unavailable as error:
-            replies.append(reply_error(caller, wire.DROPPED, str(error)))
+            replies.append(reply_with(caller, wire.DROPPED, str(error)))
 
     def _leading(self) -> Leading:
         """Return the groups of the cluster that this node leads and could freeze at once."""
@@ -124,7 +124,7 @@ class ShardBackups:
         if backup := self.running.pop(number, None):
             self._end_pause(backup)
             if backup.caller is not None:
-                replies.append(reply_error(backup.caller, wire.DROPPED, why))
+                replies.append(reply_with(backup.caller, wire.DROPPED, why))
         if not self.running:
             self.due_ms = inf
 

@@ -9,7 +9,7 @@ from aegis_replication.consensus.messages import InstallSnapshot, Message
 from aegis_replication.engine.effects import Effects, SaveSnapshot
 from aegis_replication.engine.events import ChunkStored, Requested, SnapshotSaved
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import Caller, Reply, reply_error, reply_results
+from aegis_replication.engine.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication.engine.shards import admission, steering
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
 from aegis_replication.engine.shards.specs import first_snapshot
@@ -91,9 +91,9 @@ class ShardReplica(Replica):
         if generation == self._generation == newest:
             self.on_request(Requested(*caller, event.kind, event.group, body), effects)
         elif not 0 < generation < newest:
-            effects.replies.append(reply_error(caller, wire.MOVED, [shard]))
+            effects.replies.append(reply_with(caller, wire.MOVED, [shard]))
         elif event.kind != wire.COMMAND:
-            effects.replies.append(reply_error(caller, *WAS_SPLIT))
+            effects.replies.append(reply_with(caller, *WAS_SPLIT))
         else:
             self._take_outdated(body, caller, effects)
 
@@ -108,7 +108,7 @@ class ShardReplica(Replica):
         if self.full:
             effects.replies.append(self._no_room(caller))
         elif reason := self.intake.add(command, caller, self.applied):
-            effects.replies.append(reply_error(caller, wire.OVERLOADED, reason))
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
     def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a command that can't go into the next entry. Raises InvalidCommand if it is misdirected."""
@@ -117,13 +117,13 @@ class ShardReplica(Replica):
         if self._split_off is not None:  # the catalog may not know that yet
             shard = msgspec.structs.replace(shard, end=self._split_off.at)
         if why := admission.obstacle(checked, shard, catalog):
-            replies.append(reply_error(caller, wire.REFUSED, why))
+            replies.append(reply_with(caller, wire.REFUSED, why))
         elif type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
             return False
         elif self._splitter is None or not self._splitter.is_draining:
             return super()._hold_back(checked, body, caller, replies)
         elif asked.may_wait:
-            replies.append(reply_error(caller, wire.REFUSED, _SPLITS))
+            replies.append(reply_with(caller, wire.REFUSED, _SPLITS))
         else:  # its transaction may hold a lock in a higher shard, for which a prepared one waits
             reply_results([caller], [Vote("locked")], replies)
         return True
@@ -224,4 +224,4 @@ class ShardReplica(Replica):
 
 def _send_again(caller: Caller) -> Reply:
     """Reply that a request met a split, and had no effect."""
-    return reply_error(caller, wire.DROPPED, _SPLITS)
+    return reply_with(caller, wire.DROPPED, _SPLITS)

@@ -7,7 +7,7 @@ from aegis_replication.admin import Members, decode_admin
 from aegis_replication.engine.effects import Effects
 from aegis_replication.engine.events import Requested
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import reply_error, reply_invalid, reply_refused, reply_results
+from aegis_replication.engine.replies import reply_invalid, reply_refused, reply_results, reply_with
 from aegis_replication.engine.shards.manager import Manager
 from aegis_replication.engine.shards.replica import ShardReplica
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
@@ -56,7 +56,7 @@ class ShardRequests:
         caller, home = (event.connection, event.number), self._home
         if self._map is None:
             what = f"node {home.node} knows no shards yet: ask again, or another node"
-            effects.replies.append(reply_error(caller, wire.OVERLOADED, what))
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         own = home.raft.introductions[home.node].client_address
         addresses = home.addresses | ({home.node: own} if own else {})
@@ -69,7 +69,7 @@ class ShardRequests:
         shard = None if self._map is None else self._map.get(event.group)
         try:
             if shard is None or not isinstance(replica, ShardReplica):
-                effects.replies.append(reply_error(caller, wire.MOVED, [shard] if shard else []))
+                effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind in _GROUP_KINDS:
                 if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):
                     raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")

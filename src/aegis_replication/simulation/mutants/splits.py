@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.replies import Caller, reply_error
+from aegis_replication.engine.replies import Caller, reply_with
 from aegis_replication.engine.shards import splitter
 from aegis_replication.engine.shards.replica import ShardReplica
 from aegis_replication.engine.shards.saved_catalog import SavedCatalog
@@ -17,7 +17,7 @@ _SHARDS: Final = 2
 
 def _refuse_unasked(replica: ShardReplica, command: bytes, caller: Caller, effects: Effects) -> None:
     """Answer a command of an earlier generation without asking its session."""
-    effects.replies.append(reply_error(caller, *WAS_SPLIT))
+    effects.replies.append(reply_with(caller, *WAS_SPLIT))
 
 
 def _lead_at_once(note_leadership: Any, replica: ShardReplica) -> None:
