@@ -399,8 +399,7 @@ class Replica:
             self.snapshot_flow.restore(effects)
         elif self.commands.unapplied and not self.commands.halted:
             self.commands.apply(self.now_ms, effects)
-            if not self.commands.unapplied:
-                self.snapshot_flow.save_if_due(self.now_ms, effects)
+            self.snapshot_flow.save_if_due(self.now_ms, effects)
 
     def _poll_services(self, effects: Effects) -> None:
         """Poll the services that have pending requests, and start a snapshot if a backup needs one."""

@@ -67,10 +67,13 @@ class SnapshotFlow:
     def save(self, effects: Effects) -> None:
         """Take a snapshot unless that can't be done now; whoever needs one asks again.
 
-        It can be done when the machine shows all that is committed and no other snapshot is being written.
+        The machine must show all that is committed or be at a planned snapshot, and no other may be in progress.
         """
         commands = self._commands
-        is_idle = not self.snapshots.is_saving and self.restoring is None and not commands.unapplied
+        is_reached = not commands.unapplied or (
+            commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)
+        )
+        is_idle = is_reached and not self.snapshots.is_saving and self.restoring is None
         if (
             is_idle
             and commands.applied >= self.least_index
@@ -80,10 +83,17 @@ class SnapshotFlow:
             self.snapshots.save(self._machine, commands.applied, effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:
-        """Take a snapshot once enough commands or bytes were applied since the last one."""
+        """Take a snapshot once enough commands or bytes were applied since the last one.
+
+        On a busy follower, the queue of committed entries may never run empty. So if entries wait, the snapshot is
+        planned for the current end of the queue.
+        """
         sending = self.sending
         is_sending = bool(sending.transfers) and sending.is_moving(now_ms - self._patience_ms)
-        if self.snapshots.is_due(is_sending=is_sending):
+        snapshots = self.snapshots
+        if snapshots.is_due(is_sending=is_sending):
+            if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
+                snapshots.planned = self._raft.snapshot_meta()
             self.save(effects)
 
     def on_saved(self, event: SnapshotSaved, effects: Effects) -> None:

@@ -12,12 +12,14 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 class Snapshots:
     """The snapshots of one group on this node. Only the host says which one is the newest on disk."""
 
-    __slots__ = ("_group", "_raft", "applied_bytes", "applied_commands", "newest", "saving", "size_bytes")
+    __slots__ = ("_group", "_raft", "applied_bytes", "applied_commands", "newest", "planned", "saving", "size_bytes")
 
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup) -> None:
         self._group, self._raft = group, raft
         # The newest snapshot that is complete on disk. Followers that are too far behind are sent this one.
         self.newest: SnapshotMeta | None = None if raft.repair.lacks_state else recovered.snapshot
+        # A snapshot that became due while committed entries waited. It is taken when the machine reaches its index.
+        self.planned: SnapshotMeta | None = None
         # The snapshot that the host is writing.
         self.saving: SnapshotMeta | None = None
         # Size of the newest snapshot; 0 if this process neither wrote nor received it.
@@ -46,9 +48,14 @@ class Snapshots:
             is_sending=is_sending,
         )
 
+    def is_planned_at(self, index: LogIndex) -> bool:
+        """Whether a snapshot is to be taken right after entry `index`."""
+        return self.planned is not None and self.planned.index == index
+
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Have the host write the state as it is now, after entry `applied`."""
-        self.saving = self._raft.snapshot_meta()
+        planned = self.planned if self.is_planned_at(applied) else None
+        self.saving, self.planned = planned or self._raft.snapshot_meta(), None
         assert self.saving.index == applied, f"a snapshot at {self.saving.id} of a state at {applied}"
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
@@ -79,7 +86,7 @@ class Snapshots:
 
     def on_installed(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Note a leader's snapshot that has replaced this replica's state and log."""
-        self.newest, self.size_bytes = meta, size_bytes
+        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
         self.applied_commands = self.applied_bytes = 0
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
@@ -93,5 +100,5 @@ class Snapshots:
 
     def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Take `meta` for the newest snapshot, and let Raft forget the log before it."""
-        self.newest, self.size_bytes = meta, size_bytes
+        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
         self._raft.on_snapshot_saved(meta, first_to_keep(self._raft, meta.index))
