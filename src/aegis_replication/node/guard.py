@@ -8,7 +8,7 @@ from typing import Final
 from aegis_replication import wire
 from aegis_replication.access import CLUSTER_ADMIN, decode_rules, digest_of
 from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.replies import Reply, reply_error
+from aegis_replication.engine.replies import Reply, reply_with
 from aegis_replication.ids import CATALOG_GROUP, ConnectionNumber, GroupId
 from aegis_replication.node.audit import AUDITED_KINDS, Audit
 from aegis_replication.node.client_ports import origin_of, reply_all
@@ -108,9 +108,9 @@ class Guard:
             rights, caller = visitor.rights, (connection, number)
             if rights is None:
                 seconds = self.note_stranger(visitor.origin, visitor.digest)
-                self._delay(visitor, reply_error(caller, wire.UNAUTHENTICATED, NOT_ADMITTED), seconds)
+                self._delay(visitor, reply_with(caller, wire.UNAUTHENTICATED, NOT_ADMITTED), seconds)
             elif kind == wire.LOGIN:
-                reply_all(self._client_ports, [reply_error(caller, wire.OK, rights.user)])
+                reply_all(self._client_ports, [reply_with(caller, wire.OK, rights.user)])
             elif (objection := check(rights, kind, body)) is None:
                 admitted.append(request)
                 if kind in AUDITED_KINDS:
@@ -119,9 +119,9 @@ class Guard:
                 label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
                 why = f"user {rights.user} lacks a role for {label}"
                 seconds = self.failures.note("denied", visitor.origin.address, why)
-                self._delay(visitor, reply_error(caller, objection.status, objection.detail), seconds)
+                self._delay(visitor, reply_with(caller, objection.status, objection.detail), seconds)
             else:
-                reply_all(self._client_ports, [reply_error(caller, objection.status, objection.detail)])
+                reply_all(self._client_ports, [reply_with(caller, objection.status, objection.detail)])
         return admitted
 
     def guarded_index(self, group: GroupId) -> float:
