@@ -24,6 +24,7 @@ from aegis_replication.transport.tls import Tls, load_credentials
 log = logging.getLogger("aegis.node")
 
 ATTEMPT_SECONDS: Final = 5.0
+CONNECT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
 PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
 
@@ -69,7 +70,7 @@ async def join(
         try:
             dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))
             async with Client(dialer, addresses, login=login) as database:
-                members = await database.members(timeout=ATTEMPT_SECONDS)
+                members = await database.members(timeout=CONNECT_SECONDS)
                 _check_format(node, members)
                 await database.add_node(
                     node.id,

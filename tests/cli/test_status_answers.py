@@ -258,3 +258,17 @@ def test_a_class_on_two_minor_versions_of_python_is_warned_about_and_no_trouble(
     assert (mixed.code, of_keys.code) == (0, 0)
     assert "several versions of Python (n1 on 3.11.9, n2 on 3.11.2, n3 on 3.12.4)" in mixed.err
     assert "Python" not in of_keys.err
+
+
+def test_advertised_addresses_are_asked_for_the_cluster_of_the_first_answer(monkeypatch) -> None:
+    asked = {}
+
+    def ask(address: str, *, cluster: str, **options: object) -> dict:
+        asked[address] = cluster
+        return answer("n1", "leader", known=("n2",)) | {"cluster": "orders"}
+
+    monkeypatch.setattr(status, "ask_status", ask)
+
+    status.ask_all(["h:1"], timeout=1)
+
+    assert asked == {"h:1": "", "h:2": "orders"}

@@ -1,6 +1,7 @@
 """The command `aegis status`: who leads, who lags, how fast the disks are, and what is wrong."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from cyclopts import App
@@ -200,11 +201,12 @@ def ask_all(
     waiting = list(addresses)
     with ThreadPoolExecutor(8) as pool:
         while waiting:
-            for address, answer in zip(
-                waiting, pool.map(lambda each: _ask(with_scheme(kind, each), timeout, cluster, tls, login), waiting)
-            ):
+            ask = partial(_ask, timeout=timeout, cluster=cluster, tls=tls, login=login)
+            for address, answer in zip(waiting, pool.map(ask, [with_scheme(kind, each) for each in waiting])):
                 answers[address] = answer
                 names.update({at: name for name, at in answer.get("addresses", {}).items() if at})
+            # Another cluster may have taken over an advertised address.
+            cluster = cluster or next((answer["cluster"] for answer in answers.values() if "cluster" in answer), "")
             known = {answer.get("client_address") for answer in answers.values()}
             waiting = [at for at in sorted(names) if at not in answers and at not in known]
     found: dict[str, dict[str, Any]] = {}  # by node, or by address where the node is unknown
