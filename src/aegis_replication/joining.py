@@ -44,7 +44,7 @@ async def join(
 
     The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
     catalog has enough voters. A node that was removed waits until an operator adds it again.
-    A cluster with users asks for the node's certificate or an admin's `login`.
+    A cluster with users asks for the node's certificate or an admin's `login`; after a removal, for the `login`.
 
     Raises IncompatibleVersion if the cluster writes a newer format, and WrongIdentity if the node's directory holds a
     cluster of its own: waiting helps in neither case. Other errors are logged once, and the node asks again: the

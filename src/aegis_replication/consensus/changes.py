@@ -13,11 +13,15 @@ from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
 from aegis_replication.ids import NodeId, node_id
+from aegis_replication.log import FORMAT_COORDINATION
 
 VOTERS_MAX = 25
 """More voters make every commit slower and none of them safer."""
 
 MEMBERS_MAX = 100
+
+REMOVED_MAX = 1000
+"""How many removed nodes a configuration remembers: the latest ones."""
 
 ADDRESS_CHARACTERS_MAX = 300
 
@@ -194,7 +198,14 @@ class _Draft:
             promotions={node: self.promotions[node] for node in sorted(self.learners.intersection(self.promotions))},
             founders=self.old.founders or (old if difference else ()),
             origin=self.origin,
+            removed=self._removed(members),
         )
+
+    def _removed(self, members: set[NodeId]) -> tuple[NodeId, ...]:
+        """Return `Configuration.removed` for the new `members`. Only a cluster with users records removals."""
+        old = self.old
+        candidates = sorted(old.members) if old.access and old.format >= FORMAT_COORDINATION else ()
+        return tuple(node for node in (*old.removed, *candidates) if node not in members)[-REMOVED_MAX:]
 
     def set_address(self, node: NodeId, address: str) -> None:
         """Note where `node` is reached, if that is told."""

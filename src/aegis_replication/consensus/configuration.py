@@ -53,6 +53,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
     access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
     needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
+    removed: tuple[NodeId, ...] = ()  # former members that only an admin may add again; oldest first
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -95,6 +96,7 @@ def make_configuration(
     format: int = FORMAT_LOWEST,
     origin: int = 0,
     access: bytes = b"",
+    removed: Iterable[NodeId] = (),
 ) -> Configuration:
     """Make a configuration in canonical order, so that every node which is given the same members makes equal bytes."""
     return Configuration(
@@ -110,6 +112,7 @@ def make_configuration(
         format,
         origin,
         access=access,
+        removed=tuple(removed),
     )
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from aegis_replication import wire
 from aegis_replication.access import CLUSTER_ADMIN, decode_rules, digest_of
+from aegis_replication.consensus.configuration import Configuration
 from aegis_replication.engine.replica import Replica
 from aegis_replication.engine.replies import Reply, reply_with
 from aegis_replication.ids import CATALOG_GROUP, ConnectionNumber, GroupId
@@ -14,7 +15,7 @@ from aegis_replication.node.audit import AUDITED_KINDS, Audit
 from aegis_replication.node.client_ports import origin_of, reply_all
 from aegis_replication.node.failures import Failures
 from aegis_replication.security.permissions import Permissions
-from aegis_replication.security.rights import Rights
+from aegis_replication.security.rights import NodeRights, Rights
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.transport.base import IN_PROGRAM, ClientPort, Origin
 from aegis_replication.transport.reporting import quoted
@@ -61,27 +62,27 @@ class Guard:
         self._rescue = {rescue_digest: _RESCUER} if rescue_digest else {}
         self.audit = Audit(home.node)
         self.failures = Failures(home.node, self._loop.time)
-        self._rules = b""
+        self._configuration = Configuration()
         self.users: dict[str, Rights] = {}
         self._by_digest: dict[bytes, Rights] = {}
         self._visitors: dict[ConnectionNumber, _Visitor] = {}
         self.follow_rules()
 
     def follow_rules(self) -> bool:
-        """Take up the rules in force, also for open connections. Returns whether they have changed."""
-        rules = self._raft.configuration.access
-        if rules is self._rules:
+        """Apply the current rules and members, also to open connections. Returns whether rights may have ended."""
+        now = self._raft.configuration
+        if now is self._configuration:
             return False
-        before, self._rules = self._rules, rules
-        if rules == before:
+        before, self._configuration = self._configuration, now
+        if not (now.access or before.access):
             return False
-        accounts = decode_rules(rules).accounts
+        accounts = decode_rules(now.access).accounts
         self.users = {name: Rights(name, account.roles) for name, account in accounts.items()}
         self._by_digest = {digest: self.users[name] for name, each in accounts.items() for digest in each.digests}
         self._by_digest |= self._rescue
         for visitor in self._visitors.values():
             visitor.rights = self.identify(visitor.origin, visitor.digest)
-        return True
+        return now.access != before.access or bool(before.members - now.members)
 
     def identify(self, origin: Origin, digest: bytes) -> Rights | None:
         """Return the rights of a caller; None for a stranger. A token goes before a certificate."""
@@ -94,7 +95,7 @@ class Guard:
         if origin.certified is None:
             return None
         if origin.certified.role == "node":
-            return Rights(f"(node:{origin.certified.name})", [CLUSTER_ADMIN])
+            return NodeRights(origin.certified.name, self._configuration)
         return self.users.get(origin.certified.name)
 
     def admit(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> list[wire.Request]:
@@ -159,7 +160,7 @@ class Guard:
         elif origin.certified is not None:
             why = f"its certificate names {quoted(origin.certified.name)}, who is no user"
         else:
-            why = "it shows neither token nor certificate"
+            why = "it shows neither token nor certificate with a valid name and role"
         return self.failures.note("unauthenticated", origin.address, why)
 
     def _delay(self, visitor: _Visitor, refusal: Reply, seconds: float) -> None:

@@ -150,6 +150,7 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
         interventions=(*old.interventions, _note(backup.head, identity.node, now_ms)),
         format=old.format,
         access=old.access,
+        removed=old.removed,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
     ).requiring_lift()
     return msgspec.structs.replace(

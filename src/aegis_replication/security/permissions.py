@@ -9,7 +9,7 @@ from aegis_replication.access import GrantRole, RevokeRole, decode_access
 from aegis_replication.admin import Members, decode_admin
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.management import Describe, decode_management
-from aegis_replication.security.rights import Rights
+from aegis_replication.security.rights import NodeRights, Rights
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
 from aegis_replication.state_machine.message import NO_KEYS, Message
 from aegis_replication.state_machine.two_phase import Commit, Prepare, Settling, Unsettled, Vote, place_of
@@ -66,6 +66,8 @@ class Permissions:
         if rights.is_cluster_admin:
             return None
         try:
+            if isinstance(rights, NodeRights) and kind == wire.ADMIN and rights.allows_without_role(decode_admin(body)):
+                return None
             if kind == wire.COMMAND:
                 return self._check_command(rights, body[self._head_bytes :])
             lacking = self._lacking_role(rights, kind, body)
@@ -155,6 +157,8 @@ def _check_transactions(rights: Rights, command: Any) -> Objection | None:
 
 def _denied(rights: Rights, role: str) -> Objection:
     """Return the objection that a user lacks `role`."""
+    if isinstance(rights, NodeRights):
+        return Objection(wire.DENIED, (rights.explain_denial(), b""))
     return Objection(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))
 
 

@@ -4,6 +4,10 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
 from aegis_replication.access import CLUSTER_ADMIN, Role
+from aegis_replication.admin import AdminRequest, Jointly
+from aegis_replication.consensus.changes import AddLearner, Remove
+from aegis_replication.consensus.configuration import Configuration
+from aegis_replication.ids import NodeId
 from aegis_replication.state_machine.commands import prefix_end
 
 
@@ -42,3 +46,28 @@ class Rights:
         self.admin = Prefixes(role.prefix for role in roles if role.level == "admin")
         # All sessions of the user begin with these bytes. Session ids are no secret: those of transactions show them.
         self.session_prefix = sha256(user.encode()).digest()[:5]
+
+
+class NodeRights(Rights):
+    """The rights of a node's certificate. While the node is a member it is an admin; otherwise it has no role."""
+
+    __slots__ = ("node", "was_removed")
+
+    def __init__(self, node: NodeId, configuration: Configuration) -> None:
+        super().__init__(f"(node:{node})", [CLUSTER_ADMIN] if node in configuration.members else [])
+        self.node, self.was_removed = node, node in configuration.removed
+
+    def allows_without_role(self, request: AdminRequest) -> bool:
+        """Return whether `request` is a new node's own join, or a retry of the node's own removal."""
+        change = request.change if isinstance(request, Jointly) else request
+        if isinstance(change, AddLearner):
+            return change.node == self.node and not self.was_removed
+        return change == Remove(self.node)
+
+    def explain_denial(self) -> str:
+        """Return the error message for a node that is not a member."""
+        state = "was removed from" if self.was_removed else "is not a member of"
+        return (
+            f"node {self.node} {state} this cluster, so its certificate has no role: an admin can add it with "
+            f"`aegis node add {self.node}=HOST:PORT`"
+        )
