@@ -20,7 +20,7 @@ RULES_BYTES_MAX: Final = 128 * 1024
 PREFIX_BYTES_MAX: Final = 1024
 _CHANGES_KEPT: Final = 64
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
-_TOKEN: Final = re.compile(r"[!-~]{32,256}")
+_TOKEN: Final = re.compile(r"[\s\ufeff]*([!-~]{32,256})\s*")
 _TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
 
 Level: TypeAlias = Literal["read", "write", "admin"]
@@ -73,12 +73,15 @@ class Rules(_Value, frozen=True):
 
 
 def token_bytes(token: str, what: str = "the token") -> bytes:
-    """Return a token as it is sent. Raises InvalidArgument, which names `what` but never shows it, if it is none."""
-    if type(token) is not str or not _TOKEN.fullmatch(token):
+    """Return a token as it is sent, without surrounding whitespace or a byte order mark.
+
+    If `token` is malformed, raises InvalidArgument, which names `what` and never shows the token.
+    """
+    if type(token) is not str or not (found := _TOKEN.fullmatch(token)):
         raise InvalidArgument(
             f"{what} is not a token: give 32 to 256 ASCII characters without spaces, as `aegis auth token add` prints"
         )
-    return token.encode()
+    return found[1].encode()
 
 
 def digest_of(token: bytes) -> bytes:

@@ -4,17 +4,20 @@ import contextlib
 import os
 import re
 import secrets
+import ssl
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, Literal, NamedTuple, Self
 
 from aegis_replication.errors import ConfigError, InvalidArgument, StorageError
 from aegis_replication.ids import node_id
-from aegis_replication.transport.tls import AUTHORITY_FILE, NAME, UNITS, read_pem
+from aegis_replication.transport.credential_files import read_pem
+from aegis_replication.transport.tls import AUTHORITY_FILE, NAME, NAME_RULE, UNITS, Credentials, Tls, ssl_reason
 
 try:
     from cryptography import x509
@@ -67,6 +70,7 @@ class Authority:
         if not own or not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise ConfigError(f"{key} is not the EC or RSA key of a certificate in {cert}: copy both again")
         self._key, self._subject = private, own[0].subject
+        self._key_identifier = _key_identifier(own[0])
         self.own = Issued("ca", "authority", cert, key, own[0].not_valid_after_utc)
 
     @classmethod
@@ -86,7 +90,7 @@ class Authority:
         if role == "node":
             node_id(name)
         if not NAME.fullmatch(name) or name.lower() == "ca":
-            raise InvalidArgument(f"name {name!r}: use 1 to 64 letters, digits, '.', '-', '_' or '@', and not 'ca'")
+            raise InvalidArgument(f"name {name!r}: use {NAME_RULE}, and not 'ca'")
         cert = self.directory / f"{name}.crt"
         if not renew and (os.path.lexists(cert) or os.path.lexists(cert.with_suffix(".key"))):
             raise InvalidArgument(f"{cert} or its key exists already: say --renew to replace both")
@@ -107,8 +111,10 @@ class Authority:
         """Write a new key and its certificate as NAME.key and NAME.crt, valid for `days` from `now`.
 
         `hosts` are a node's names and IP addresses for HTTPS clients, beside loopback. `renew` replaces existing files,
-        and keeps their hosts unless others are given. Raises InvalidArgument, ConfigError or StorageError.
+        and keeps their hosts unless others are given. Unless `now` is given, the certificate is verified before it
+        is saved. Raises InvalidArgument, ConfigError or StorageError.
         """
+        verify = None if now else partial(self._verify, role)
         cert, now = self.check_name(role, name, renew=renew), now or datetime.fromtimestamp(time.time(), UTC)
         if self.own.expires <= now:
             raise ConfigError(f"{self.own.cert} has expired: make a new authority with `aegis cert init`")
@@ -121,11 +127,30 @@ class Authority:
         certificate = (
             builder.issuer_name(self._subject)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+            .add_extension(self._key_identifier, critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        _save(cert, certificate, key)
+        _save(cert, certificate, key, verify)
         return Issued(name, role, cert, cert.with_suffix(".key"), certificate.not_valid_after_utc)
+
+    def _verify(self, role: Role, cert: Path) -> None:
+        """If nodes that trust this authority would refuse the certificate at `cert`, raise ConfigError."""
+        try:
+            Credentials(Tls(cert, ca=self.own.cert)).verify_chain(as_server=role == "node")
+        except ssl.SSLError as error:
+            raise ConfigError(
+                f"{self.own.cert} can't issue a valid {role} certificate ({ssl_reason(error)}): check its "
+                "constraints, or make another authority with `aegis cert init`"
+            ) from None
+
+
+def _key_identifier(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+    """Return the identifier of the issuer's key. Tools compute it differently, so it is copied (RFC 5280 §4.2.1.2)."""
+    try:
+        identifier = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        identifier = x509.SubjectKeyIdentifier.from_public_key(issuer.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
 def _lifetime(days: int) -> timedelta:
@@ -193,8 +218,13 @@ def _read_former(path: Path) -> x509.Certificate | None:
         return None
 
 
-def _save(path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Write a certificate and its key for their owner only. Both are complete before either is replaced."""
+def _save(
+    path: Path,
+    certificate: x509.Certificate,
+    key: ec.EllipticCurvePrivateKey,
+    verify: Callable[[Path], None] | None = None,
+) -> None:
+    """Write a certificate and its key for their owner only. Nothing is replaced before `verify` has passed."""
     pem = serialization.Encoding.PEM
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     files = {path.with_suffix(".key"): secret, path: certificate.public_bytes(pem)}
@@ -207,6 +237,8 @@ def _save(path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivat
                     file.write(content)
                     file.flush()
                     os.fsync(file.fileno())
+            if verify:
+                verify(Path(aside, path.name))
             for target in files:
                 Path(aside, target.name).replace(target)
     except OSError as error:

@@ -1,9 +1,12 @@
 """`aegis cert` makes a working set, and unusable files and settings get one clear error."""
 
+import ssl
+import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from certificate_sets import Certificates
+from certificate_sets import Certificates, external
 from cryptography import x509
 
 from aegis_replication import ConfigError, Tls, load_config
@@ -66,7 +69,12 @@ def test_a_refused_command_writes_nothing(aegis, certs, words, said):
         (lambda certs: Tls("certs/n1.crt", mode="on"), "'prefer' or 'require'"),
         (lambda certs: Tls("certs/n2.crt"), "that of node n2, not of 'n1'"),
         (lambda certs: Tls("certs/alice.crt"), "no valid certificate of a node"),
-        (lambda certs: Path("certs/n1.key").chmod(0o644) or Tls("certs/n1.crt"), "chmod 600"),
+        (lambda certs: Path("certs/n1.key").chmod(0o644) or Tls("certs/n1.crt"), "chmod 600.*0440.*fsGroup"),
+        (lambda certs: Tls(external(Path("certs/x.crt"), "CN=n 1,OU=aegis-node", certs.ca)), "'n 1' is invalid"),
+        (
+            lambda certs: certs.ca.write_bytes(ssl.PEM_cert_to_DER_cert(certs.ca.read_text())) and Tls("certs/n1.crt"),
+            "DER",
+        ),
         (lambda certs: certs.expired("node", "n1"), "has expired"),
         (lambda certs: certs.foreign("node", "n1"), "under the authority"),
         (lambda certs: certs.none(), "a node needs one"),
@@ -111,3 +119,48 @@ def test_only_required_tls_leaves_loopback_without_insecure():
             load_config(flags={**flags, "node.tls": mode}, environment={})
     with pytest.raises(ConfigError, match="tls_cert is missing"):
         load_config(flags={"node.tls": "require"}, environment={})
+
+
+def test_the_expiry_of_the_authority_includes_intermediates(tmp_path):
+    middle = external(tmp_path / "middle.crt", "CN=middle", external(tmp_path / "ca.crt", "CN=root"), until=2150)
+
+    loaded = Credentials(Tls(external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", middle)), "n1").current()
+
+    assert loaded.expiries["authority"] == datetime(2150, 1, 1, tzinfo=UTC).timestamp() < loaded.expiries["node"]
+
+
+@pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"12345")]])
+def test_an_intermediate_with_any_key_identifier_issues_valid_certificates(tmp_path, extensions):
+    external(tmp_path / "ca.crt", "CN=middle", external(tmp_path / "root.crt", "CN=root"), extensions=extensions)
+
+    assert Credentials(Certificates(tmp_path).good("node", "n1"), "n1").current().expiries
+
+
+@pytest.mark.parametrize(("role", "allowed"), [("node", x509.OID_CLIENT_AUTH), ("client", x509.OID_SERVER_AUTH)])
+def test_a_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowed):
+    external(tmp_path / "ca.crt", "CN=root", extensions=[x509.ExtendedKeyUsage([allowed])])
+
+    with pytest.raises(ConfigError, match=f"can't issue a valid {role} certificate .*purpose"):
+        Certificates(tmp_path).good(role, "n1")
+
+    assert {path.stem for path in tmp_path.iterdir()} == {"ca"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_pem_files_load_as_editors_save_and_concatenate_them(certs, encoding):
+    expected = Credentials(Tls("certs/n1.crt"), "n1").current().expiries
+    for path in (external(Path("other.crt"), "CN=other"), *Path("certs").iterdir()):
+        path.write_bytes(path.read_text().strip().replace("\n", " \r\n\r\n  ").encode(encoding))
+    certs.ca.write_bytes(Path("other.crt").read_bytes() + certs.ca.read_bytes())
+
+    assert Credentials(Tls("certs/n1.crt"), "n1").current().expiries == expected
+    assert Certificates(Path("certs")).good("client", "bob").cert.exists()
+
+
+def test_a_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, monkeypatch):
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    certs.ca.write_text(certs.ca.read_text(), "utf-16")
+
+    with pytest.raises(ConfigError, match="encoded as UTF-16"):
+        Credentials(certs.none())

@@ -2,22 +2,27 @@
 
 import asyncio
 import http.client
+import os
+import shutil
+import signal
 import socket
 import ssl
+import sys
 import time
 from contextlib import closing
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from certificate_sets import Certificates
+from certificate_sets import Certificates, external
 
-from aegis_replication import Tls, connect, sync, wire
+from aegis_replication import Cluster, Tls, connect, sync, wire
 from aegis_replication.bench.crowd import crowd
 from aegis_replication.cli.main import main
 from aegis_replication.consensus.messages import AppendEntries
-from aegis_replication.errors import Refused
+from aegis_replication.errors import PermissionDenied, Refused, Unauthenticated
 from aegis_replication.log import EntryId
-from aegis_replication.processes import Connection
+from aegis_replication.processes import Connection, free_ports, local_sharding
 from aegis_replication.state_machine import commands
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.tls import Credentials
@@ -25,6 +30,7 @@ from aegis_replication.transport.tls import Credentials
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 HUNG_SECONDS = 60.0
+GRPC = pytest.param("grpc", "grpc", marks=pytest.mark.skipif(not find_spec("grpc"), reason="grpcio is not installed"))
 HIGH_TERM = 1_000_000
 # Without a session, so that the node would apply it each time that it comes.
 COUNT_UP = wire.encode_hello(wire.Hello("client", 1, 1)) + wire.encode_request(
@@ -250,3 +256,106 @@ async def test_a_running_cluster_turns_tls_on_node_by_node(cluster_of, loaded, t
 
     with pytest.raises(Refused, match="requires TLS"):
         Connection(cluster.nodes["n1"].client_address, timeout=HUNG_SECONDS)
+
+
+@pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), GRPC])
+def test_clients_send_the_host_name_and_each_port_chooses_its_protocol(tmp_path, transport, scheme):
+    certs, (port, http_port), names, chosen = Certificates(tmp_path / "certs"), free_ports(2), [], []
+    alice, where = certs.good("client", "alice"), {"listen": f"127.0.0.1:{port}", "http": f"127.0.0.1:{http_port}"}
+    proxy = Credentials(alice).current().dialing
+    proxy.set_alpn_protocols(["h2", "http/1.1"])
+
+    with sync.open(**where, tls=certs.good("node", "n1"), transport=transport, timeout=HUNG_SECONDS) as db:
+        for each in (port, http_port):
+            with proxy.wrap_socket(socket.create_connection(("127.0.0.1", each), HUNG_SECONDS)) as wrapped:
+                chosen.append(wrapped.selected_alpn_protocol())
+        accepting = db.node.client_ports[-1].credentials.current().accepting["clients"]
+        accepting.sni_callback = lambda _socket, name, _context: names.append(name)
+        Connection(f"{scheme}://localhost:{port}", tls=alice, timeout=HUNG_SECONDS).close()
+        blocking_name, names[:] = names[0], []
+        with sync.connect(f"{scheme}://localhost:{port}", tls=alice, timeout=HUNG_SECONDS) as client:
+            client.count()
+
+    assert chosen == ["h2", "http/1.1"]
+    assert blocking_name == names[0] == "localhost"
+
+
+@pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), GRPC])
+@pytest.mark.parametrize(("client_cert", "error"), [("require", Refused), ("optional", Unauthenticated)])
+def test_an_invalid_subject_is_named_as_the_cause(tmp_path, transport, scheme, client_cert, error):
+    certs, address = Certificates(tmp_path / "certs"), f"127.0.0.1:{free_ports(1)[0]}"
+    own = certs.good("node", "n1", client_cert=client_cert)
+    causes = {"CN=A B,OU=aegis-client": "'A B' is invalid", "CN=a,OU=sales": "0 roles", "OU=aegis-client": "0 common"}
+
+    with sync.open(listen=address, tls=own, transport=transport, timeout=HUNG_SECONDS) as db:
+        db.add_user("root", "admin")
+        for subject, cause in causes.items():
+            tls = Tls(external(certs.ca.with_name("a.crt"), subject, certs.ca))
+            with (
+                pytest.raises(error, match=cause),
+                sync.connect(f"{scheme}://{address}", tls=tls, timeout=HUNG_SECONDS) as client,
+            ):
+                client.count()
+
+
+def test_sighup_reloads_certificates_and_the_node_serves_on(alone):
+    cluster, node, _ = alone
+
+    os.kill(node.pid, signal.SIGHUP)
+    until(lambda: "loaded its certificates again" in node.log_path.read_text())
+
+    assert term_of(cluster)
+    assert node.terminate() == 0
+
+
+@pytest.mark.long
+def test_a_closed_terminal_stops_a_node_cleanly(cluster_of):
+    window, terminal = os.openpty()
+    attach = "import os, sys; os.dup2(os.open(sys.argv[1], os.O_RDWR), 0); os.execv(sys.argv[2], sys.argv[2:])"
+    cluster = cluster_of(count=1, prefix=(sys.executable, "-c", attach, os.ttyname(terminal)))
+    cluster.start()
+    cluster.wait_caught_up()
+
+    os.close(terminal)
+    os.close(window)
+
+    assert cluster.nodes["n1"].process.wait(HUNG_SECONDS) == 0
+
+
+@pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
+async def test_a_nodes_certificate_is_an_admin_from_its_join_until_its_removal(cluster_of, shards):
+    cluster = cluster_of(count=1, tls=True, sharding=local_sharding(shards, 1))
+    cluster.start()
+    url, node = cluster.url, cluster.add("n2")
+    node.options = [*node.options, "--learner"]
+    as_node = {"tls": Tls(cluster.directory / "certs" / "n2.crt"), "timeout": HUNG_SECONDS}
+
+    async def assert_denied(client, why: str) -> None:
+        for call in (client.get("k"), client.put("k", "x"), client.add_user("x"), client.add_node("n3", address)):
+            with pytest.raises(PermissionDenied, match=why):
+                await call
+
+    async def join(count: int) -> None:
+        await asyncio.to_thread(until, lambda: node.log_path.read_text().count(": joined") == count)
+
+    address = node.peer_address
+    async with connect(url, tls=cluster.tls, timeout=HUNG_SECONDS) as root, connect(url, **as_node) as db:
+        await root.add_user("root", "admin")
+        await assert_denied(db, "n2 is not a member")
+        node.start()
+        await join(1)
+        await db.put("k", "member")
+
+        await (Cluster(db).decommission("n2") if shards else db.remove_node("n2"))
+        while (await db.members()).find("n2"):
+            await asyncio.sleep(0.02)
+
+        await assert_denied(db, "n2 was removed")
+        cluster.kill_all()
+        shutil.rmtree(node.directory)
+        cluster.start()
+        await asyncio.to_thread(until, lambda: "so its certificate has no role" in node.log_path.read_text())
+        await assert_denied(db, "n2 was removed")
+        await root.add_node("n2", address, voter=False)
+        await join(2)
+        assert (await db.get("k")).value == b"member"

@@ -10,6 +10,15 @@ import pytest
 from aegis_replication import access, wire
 from aegis_replication.access import CLUSTER_ADMIN, Account, AddUser, Role, change_rules
 from aegis_replication.client.tokens import Login, LoginDialer, find_token, new_token
+from aegis_replication.consensus.changes import (
+    REMOVED_MAX,
+    AddLearner,
+    Remove,
+    Replace,
+    apply_change,
+    leave_joint,
+    promote_learner,
+)
 from aegis_replication.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
 from aegis_replication.consensus.introduction import Introduction
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
@@ -135,3 +144,46 @@ def test_only_so_many_addresses_are_remembered() -> None:
 def test_a_change_without_an_id_is_refused_since_the_next_would_pass_for_its_copy() -> None:
     with pytest.raises(InvalidArgument, match="random id"):
         access.decode_access(msgspec.msgpack.encode([["remove user", "shop"]]))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_token_file_is_read_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+    path, token = tmp_path / "token", "x" * 256
+    path.touch(0o600)
+    path.write_text(f"{token}\r\n", encoding)
+
+    assert find_token(str(path)) == token
+
+
+def test_a_token_may_have_a_byte_order_mark_and_a_newline(monkeypatch: pytest.MonkeyPatch) -> None:
+    token, changed = new_token(), Login()
+    monkeypatch.setenv("AEGIS_TOKEN", padded := f"\ufeff{token}\r\n")
+    changed.change(padded, [])
+
+    assert find_token("") == Login(padded).token == changed.token == token
+
+
+def test_a_replaced_node_is_recorded_until_it_is_added_again() -> None:
+    begun = apply_change(Configuration(("a",), format=3, access=RULES), Replace("a", "b"))
+
+    joint = promote_learner(begun, "b")
+    done = leave_joint(joint)
+
+    assert (joint.removed, done.removed, apply_change(done, AddLearner("a")).removed) == ((), ("a",), ())
+
+
+def test_removals_are_bounded_and_recorded_only_with_users_in_format_3() -> None:
+    def removed(**fields: Any) -> tuple[str, ...]:
+        return apply_change(Configuration(("a", "b"), **fields), Remove("b")).removed
+
+    full = tuple(map(str, range(REMOVED_MAX)))
+
+    assert removed(format=2, access=RULES) == removed(format=3) == ()
+    assert removed(format=3, access=RULES, removed=full) == (*full[1:], "b")
+
+
+def test_the_bytes_of_a_configuration_with_removed_nodes_never_change() -> None:
+    configuration = Configuration(("a",), format=3, access=b"r", removed=("b",))
+    golden = bytes.fromhex("9e 91a161 90 90 80 80 80 90 00 90 67 00 00 c40172 91a162")
+
+    assert (configuration.encode(), decode_configuration(golden)) == (golden, configuration)

@@ -6,7 +6,7 @@ import ssl
 from random import Random
 
 import pytest
-from certificate_sets import Certificates
+from certificate_sets import Certificates, external
 
 from aegis_replication import wire
 from aegis_replication.errors import Refused, Unavailable
@@ -15,7 +15,7 @@ from aegis_replication.transport import tls_layer
 from aegis_replication.transport.accepted_client import PortLimits
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.client_connection import connect_tcp
-from aegis_replication.transport.tls import Certified, Credentials, load_credentials
+from aegis_replication.transport.tls import Certified, Credentials, Tls, load_credentials
 from aegis_replication.transport.tls_layer import is_encrypted
 
 HELLO = wire.Hello("client", 1, 1)
@@ -240,3 +240,27 @@ async def test_a_client_at_the_port_for_peers_is_not_advised_to_become_a_node(sa
 
     with pytest.raises(Refused, match="port for peers"):
         await dial(port, certs.good("client", "alice"))
+
+
+async def test_a_trusted_intermediate_admits_neither_its_sibling_nor_its_root(sandbox, dial, tmp_path):
+    root = external(tmp_path / "root.crt", "CN=root")
+    own, sibling = (external(tmp_path / f"{name}.crt", f"CN={name}", root) for name in ("ca", "sibling"))
+    port = await port_with(sandbox, Tls(external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", own)))
+
+    await dial(port, Tls(external(tmp_path / "a.crt", "CN=a,OU=aegis-client", own)))
+
+    for issuer in (sibling, root):
+        with pytest.raises(Refused, match="unknown ca"):
+            await dial(port, Tls(external(tmp_path / "a.crt", "CN=a,OU=aegis-client", issuer)))
+
+
+async def test_a_peer_is_dialed_with_its_host_name(sandbox, certs, until):
+    first, second = (Credentials(certs.good("node", name), name) for name in ("n1", "n2"))
+    names = []
+    second.current().accepting["peers"].sni_callback = lambda _socket, name, _context: names.append(name)
+    called = await sandbox.peers_port({}, own=sandbox.own("n2"), credentials=second)
+
+    caller = await sandbox.peers_port({"n2": called.address.replace("127.0.0.1", "localhost")}, credentials=first)
+    await until(caller.connected)
+
+    assert set(names) == {"localhost"}

@@ -24,6 +24,7 @@ class Request(msgspec.Struct, frozen=True):
     certified: Certified | None = None  # by the caller's certificate
     address: str = "?"  # of the caller
     token_digest: bytes = b""  # of the token in the header Authorization
+    subject_error: str = ""  # why the subject of the caller's certificate is invalid
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from aegis_replication.access import digest_of
 from aegis_replication.admin_http.answer import Answer, Request, error
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, remote_address
-from aegis_replication.transport.tls_layer import certified_of, is_encrypted
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
 
 _READ_BYTES: Final = 4096
 # A connection that is closed before all bytes of the caller were read loses its last answer.
@@ -158,6 +158,7 @@ class HttpConnection:
             certified_of(self._writer.transport),
             self.remote,
             digest_of(token.strip().encode()) if scheme.lower() == "bearer" else b"",
+            subject_error_of(self._writer.transport),
         )
 
     def _explain(self, malformed: h11.RemoteProtocolError) -> Answer:

@@ -75,7 +75,7 @@ class HttpPort:
     async def start(self) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
         self.open()
-        accept = with_tls(self.accept, self.credentials, self._on_stranger)
+        accept = with_tls(self.accept, self.credentials, self._on_stranger, port="http")
         self._port = await listen(accept, self.address, what=self._setting, backlog=128)
         self.address = self._port.address
 
@@ -152,13 +152,13 @@ class HttpPort:
 
         A stranger's probe gets the status alone. That shows whether a token is valid, so a wrong one is a failure.
         """
-        guard, origin = self.guard(), Origin(request.address, request.certified)
+        guard, origin = self.guard(), Origin(request.address, request.certified, request.subject_error)
         is_probe, delay_seconds = request.path in _PROBES, 0.0
         if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
             if not request.is_encrypted:
                 return _NO_TLS, 0.0
             if not is_probe:
-                return _NO_CERTIFICATE, 0.0
+                return error(403, request.subject_error) if request.subject_error else _NO_CERTIFICATE, 0.0
         elif guard is None or guard.identify(origin, request.token_digest) is not None:
             return self._find_page(request), 0.0
         elif request.token_digest or not is_probe:

@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import logging
-import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +13,7 @@ from cyclopts import App, Parameter
 from aegis_replication.assembly import AdminPort, credentials_of, make_http_port, make_node, open_ports
 from aegis_replication.cli import endings
 from aegis_replication.cli.loops import run
+from aegis_replication.cli.node_signals import NodeSignals
 from aegis_replication.cli.options import examples
 from aegis_replication.client.tokens import Login, read_token
 from aegis_replication.config import NodeConfig
@@ -215,21 +215,21 @@ def start(
 
 
 async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
-    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    _stop_on_signals(loop, stop)
+    signals = NodeSignals()
     tell = _teller(settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
     token_file = settings.node.join_token_file
     join_token = token_file and read_token(token_file, "node.join_token_file")
-    stopped = asyncio.ensure_future(stop.wait())
+    stopped = asyncio.ensure_future(signals.stop.wait())
     making = asyncio.ensure_future(make_node(settings))
     if not await _is_done_before(stopped, making):
         tell(settings.node_id, "stopped before it was ready")
         return endings.OK
     node = making.result()
     http, credentials = None, credentials_of(node)
+    signals.credentials = credentials
     if settings.node.http:
         http = make_http_port(node, settings.node.http, setting="node.http", credentials=credentials)
     gc.collect()  # before there is a large state, which takes long to visit
@@ -260,8 +260,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
             await http.stop()
         joining.result()  # raises
     joining.cancel()
-    for number in _SIGNALS:  # it is stopping: an impatient second signal must not kill it at its very end
-        signal.signal(number, signal.SIG_IGN)
+    signals.ignore()
     if failed.done():
         reason = failed.result()
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
@@ -320,13 +319,3 @@ def _teller(settings: NodeConfig, lines: LineWriter) -> Callable[..., None]:
         logging.getLogger("aegis.node").log(level, "node=%s: %s", node or settings.node_id, text)
 
     return as_record if settings.node.log_format == "json" else as_line
-
-
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
-
-
-def _stop_on_signals(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
-    """Set `stop` at SIGTERM, Ctrl-C or a closed terminal. The loop's own handlers would end with the loop."""
-    for number in _SIGNALS:
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-            signal.signal(number, lambda _number, _frame: loop.call_soon_threadsafe(stop.set))

@@ -2,7 +2,6 @@
 
 import os
 import secrets
-import stat
 from collections.abc import Sequence
 from typing import Final
 
@@ -13,9 +12,10 @@ from aegis_replication.consensus.introduction import CHECKS_ACCESS
 from aegis_replication.errors import ConfigError, Refused
 from aegis_replication.transport.addresses import is_loopback, parse_address
 from aegis_replication.transport.client_connection import ClientConnection
+from aegis_replication.transport.credential_files import check_private, decode_text
 from aegis_replication.transport.tls import Tls
 
-_FILE_BYTES_MAX: Final = 1024
+_FILE_BYTES_MAX: Final = 4096
 
 
 def new_token() -> str:
@@ -38,9 +38,8 @@ def read_token(path: str, setting: str) -> str:
             mode, content = os.fstat(file.fileno()).st_mode, file.read(_FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"{setting}: cannot be read ({error.strerror}): name a file that holds a token") from None
-    if os.name == "posix" and stat.S_ISREG(mode) and mode & 0o027:
-        raise ConfigError(f"{setting}: is open to other users (mode {mode & 0o777:o}): run `chmod 600` on it")
-    return token_bytes(content.decode("latin-1").strip(), f"the content of {setting}").decode()
+    check_private(mode, setting)
+    return token_bytes(decode_text(content), f"the content of {setting}").decode()
 
 
 class Login:
@@ -68,7 +67,7 @@ class Login:
 
     def change(self, token: str, links: Sequence[Link]) -> None:
         """Show another token from now on, also on the open `links`. Raises what `check_address` raises."""
-        self.token = token
+        self.token = token and token_bytes(token).decode()
         for link in links:
             self.check_address(link.address)
             self.show(link.connection)

@@ -26,7 +26,7 @@ WRONG_TOKENS_MAX: Final = 3
 NOT_ADMITTED: Final = (
     "not admitted: show the token (AEGIS_TOKEN, --token-file, token=) or the certificate of one of this cluster's users"
 )
-"""All that a stranger is told, whatever was wrong."""
+"""The refusal of a stranger. It does not reveal which users or tokens exist."""
 
 # No user can have these names.
 _ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
@@ -109,7 +109,8 @@ class Guard:
             rights, caller = visitor.rights, (connection, number)
             if rights is None:
                 seconds = self.note_stranger(visitor.origin, visitor.digest)
-                self._delay(visitor, reply_with(caller, wire.UNAUTHENTICATED, NOT_ADMITTED), seconds)
+                why = f"{NOT_ADMITTED}; {visitor.origin.subject_error}".removesuffix("; ")
+                self._delay(visitor, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
             elif kind == wire.LOGIN:
                 reply_all(self._client_ports, [reply_with(caller, wire.OK, rights.user)])
             elif (objection := check(rights, kind, body)) is None:
@@ -160,7 +161,7 @@ class Guard:
         elif origin.certified is not None:
             why = f"its certificate names {quoted(origin.certified.name)}, who is no user"
         else:
-            why = "it shows neither token nor certificate with a valid name and role"
+            why = origin.subject_error or "it shows neither token nor certificate"
         return self.failures.note("unauthenticated", origin.address, why)
 
     def _delay(self, visitor: _Visitor, refusal: Reply, seconds: float) -> None:

@@ -18,7 +18,7 @@ from aegis_replication.transport.packets import MALFORMED
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
-from aegis_replication.transport.tls_layer import certified_of, is_encrypted
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
 from aegis_replication.wire import (
     LENGTH,
     LIMIT_EXCEEDED,
@@ -311,7 +311,11 @@ class AcceptedClient(WatchedProtocol):
             return False
         self.certified = certified_of(self.transport)
         if port.credentials and (
-            reason := port.credentials.client_refusal(self.certified, is_encrypted=is_encrypted(self.transport))
+            reason := port.credentials.client_refusal(
+                self.certified,
+                is_encrypted=is_encrypted(self.transport),
+                subject_error=subject_error_of(self.transport),
+            )
         ):
             port.on_stranger(f"refused {self.remote}: {reason}")
             self.transport.write(encode_refusal(anonymous(port.own), Refusal(REFUSED_FOR_GOOD, reason)))

@@ -78,6 +78,7 @@ class Origin(NamedTuple):
 
     address: str  # the IP address
     certified: Certified | None = None
+    subject_error: str = ""  # why the subject of the caller's certificate is invalid
 
 
 IN_PROGRAM: Final = Origin("memory")

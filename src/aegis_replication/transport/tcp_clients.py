@@ -16,7 +16,7 @@ from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import descriptors_max, wait_for_event
 from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.tls_layer import with_tls
+from aegis_replication.transport.tls_layer import subject_error_of, with_tls
 from aegis_replication.wire import REPORTS_ORIGIN, Hello, encode_origin_notice
 
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
@@ -108,7 +108,9 @@ class TcpClientPort:
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
         found = self.connections.get(connection)
-        return Origin("?") if found is None else Origin(found.remote, found.certified)
+        return (
+            Origin("?") if found is None else Origin(found.remote, found.certified, subject_error_of(found.transport))
+        )
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send `count` reply packets to a client with one write. They are dropped if the client has gone."""

@@ -98,7 +98,7 @@ class TcpPeerTransport:
         loop = asyncio.get_running_loop()
         self.handler = handler
         self.report = Reporter(f"node={self.own.node} port=peers", loop.time)
-        accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, for_peers=True)
+        accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, port="peers")
         self._port = await listen(accept, self._listen, what="peer address", backlog=128)
         self.address = self._port.address
         self._follow_peers()

@@ -4,16 +4,16 @@ import contextlib
 import os
 import re
 import ssl
-import stat
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
 from aegis_replication.errors import ConfigError
 from aegis_replication.ids import NodeId
+from aegis_replication.transport.credential_files import openssl_path
 from aegis_replication.transport.reporting import LOG
 
 AUTHORITY_FILE: Final = "ca.crt"
@@ -23,9 +23,15 @@ UNITS: Final = {"node": "aegis-node", "client": "aegis-client"}
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]{0,63}")
 """The form of the common name (CN) in the subject of a certificate."""
 
+NAME_RULE: Final = "1 to 64 ASCII letters, digits, '.', '-', '_' or '@', without spaces"
+
+Subject: TypeAlias = Iterable[Iterable[tuple[str, str]]]
+"""The subject of a certificate, as `ssl` gives it."""
+
+PortKind: TypeAlias = Literal["peers", "clients", "http"]
+
 _VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CHOICES: Final = {"mode": ("prefer", "require"), "client_cert": ("optional", "require"), "version_min": (*_VERSIONS,)}
-_FILE_BYTES_MAX: Final = 1024 * 1024
 _RETRY_SECONDS: Final = 1.0  # between two attempts to load the same unusable files
 
 
@@ -73,12 +79,24 @@ class Certified(NamedTuple):
         return f"{self.role} {self.name}"
 
 
-def read_certified(subject: Iterable[Iterable[tuple[str, str]]]) -> Certified | None:
-    """Return the name and role in a certificate's subject, as `ssl` gives it; None unless it has one of each."""
+def read_certified(subject: Subject) -> Certified | None:
+    """Return the name and role in a certificate's subject; None unless it has exactly one valid name and one role."""
+    return parse_subject(subject)[0]
+
+
+def parse_subject(subject: Subject) -> tuple[Certified | None, str]:
+    """Return the name and role in a certificate's subject and ""; or None and why the subject is invalid."""
     attributes = [attribute for part in subject for attribute in part]
     names = [value for key, value in attributes if key == "commonName"]
     roles = [role for role, unit in UNITS.items() if ("organizationalUnitName", unit) in attributes]
-    return Certified(names[0], roles[0]) if len(names) == len(roles) == 1 and NAME.fullmatch(names[0]) else None
+    if len(names) != 1:
+        return None, f"the certificate has {len(names)} common names: issue one with a single CN=NAME"
+    if not NAME.fullmatch(names[0]):
+        return None, f"the certificate's name {names[0][:80]!a} is invalid: issue one whose CN has {NAME_RULE}"
+    if len(roles) != 1:
+        units = " or ".join(f"OU={unit}" for unit in UNITS.values())
+        return None, f"the certificate of {names[0]} has {len(roles)} roles: issue one with either {units}"
+    return Certified(names[0], roles[0]), ""
 
 
 def node_mismatch(certified: Certified | None, node: NodeId = "") -> str:
@@ -101,13 +119,14 @@ def ssl_reason(error: ssl.SSLError) -> str:
 class Loaded:
     """The contexts that were made of the files at one moment."""
 
-    __slots__ = ("dialing", "expiries", "for_clients", "for_peers")
+    __slots__ = ("accepting", "dialing", "expiries")
 
     dialing: ssl.SSLContext
     # Only a node has these:
-    for_peers: ssl.SSLContext  # demands a certificate
-    for_clients: ssl.SSLContext  # verifies a certificate if one is shown
-    expiries: dict[str, int]  # Unix seconds, of "node" and of the "authority" that expires first
+    accepting: dict[PortKind, ssl.SSLContext]
+    expiries: dict[
+        str, int
+    ]  # Unix seconds, of "node" and of the "authority" that expires first, intermediates included
 
 
 class Credentials:
@@ -159,25 +178,38 @@ class Credentials:
                     LOG.info("%sloaded its certificates again", prefix)
         return self._loaded
 
+    def reload(self) -> None:
+        """Load the files now, even if they seem unchanged, and log the outcome."""
+        self._stamps, self.failure = [()], ""  # no file has this stamp
+        self.current()
+
     def peer_refusal(self, node: NodeId, certified: Certified | None, *, is_encrypted: bool) -> str:
         """Return why a caller that claims to be `node` gets no connection as a peer; "" if TLS doesn't object."""
         if is_encrypted:
             return node_mismatch(certified, node or "?")
         return "this port requires TLS: start the node with --tls-cert" if self.is_required else ""
 
-    def client_refusal(self, certified: Certified | None, *, is_encrypted: bool) -> str:
-        """Return why a caller gets no connection as a client; "" if TLS doesn't object."""
+    def client_refusal(self, certified: Certified | None, *, is_encrypted: bool, subject_error: str = "") -> str:
+        """Return why a caller gets no connection as a client; "" if TLS doesn't object.
+
+        If the caller has shown a certificate with an invalid subject, `subject_error` says what is wrong with it.
+        """
         if certified or not self.is_required:
             return ""
         how = "give --tls-cert, or tls=aegis.Tls(...) in Python"
         if not is_encrypted:
             return f"this port requires TLS: {how}"
         if self.tls.client_cert == "require":
-            return (
+            return subject_error or (
                 f"this port requires a certificate (CN=NAME, OU={UNITS['client']}): {how}. For a token alone, nodes "
                 "need --tls-client-cert optional"
             )
         return ""
+
+    def verify_chain(self, *, as_server: bool) -> None:
+        """Raise ssl.SSLError unless the own certificate is valid for a client, and with `as_server` for a server."""
+        dialing = self._make_context(ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE, is_server=False)
+        _shake_hands(dialing, self._make_context(ssl.CERT_REQUIRED, is_server=True))
 
     def _read_stamps(self) -> list[tuple[int, ...]]:
         """Return values that change whenever one of the files does."""
@@ -190,61 +222,60 @@ class Credentials:
 
     def _load(self) -> Loaded:
         """Read and check the files. Raises ConfigError when they can't be used."""
-        if self.tls.cert:  # OpenSSL reads the files itself, but its errors don't say what is wrong with which
-            read_pem(self._cert, "cert")
-            read_pem(self._key, "key")
-        read_pem(self._ca, "ca")
         loaded = Loaded()
         loaded.dialing = self._make_context(ssl.CERT_REQUIRED, is_server=False)
         if self.node:
-            loaded.for_peers = self._make_context(ssl.CERT_REQUIRED, is_server=True)
-            loaded.for_clients = self._make_context(ssl.CERT_OPTIONAL, is_server=True)
+            loaded.accepting = {
+                "peers": self._make_context(ssl.CERT_REQUIRED, is_server=True),
+                "clients": self._make_context(ssl.CERT_OPTIONAL, is_server=True),
+                "http": self._make_context(ssl.CERT_OPTIONAL, is_server=True, alpn="http/1.1"),
+            }
             own = self._verify_own(loaded)
-            authorities = loaded.dialing.get_ca_certs() or [own]
+            authorities = [*loaded.dialing.get_ca_certs(), *self._read_intermediates()] or [own]
             loaded.expiries = {"node": _expiry(own), "authority": min(map(_expiry, authorities))}
         return loaded
 
-    def _make_context(self, verify_mode: ssl.VerifyMode, *, is_server: bool) -> ssl.SSLContext:
-        """Return a context that trusts only the given authorities. Raises ConfigError."""
+    def _read_intermediates(self) -> list[Any]:
+        """Return the certificates of the authorities in the own certificate's file. Raises ConfigError."""
+        parser = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        _load_authorities(parser, self._cert, "cert")
+        return parser.get_ca_certs()
+
+    def _make_context(self, verify_mode: ssl.VerifyMode, *, is_server: bool, alpn: str = "h2") -> ssl.SSLContext:
+        """Return a context that trusts only the given authorities and offers `alpn`. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False  # name and role are checked instead, which hold at any address
         context.verify_mode = verify_mode
         context.minimum_version = _VERSIONS[self.tls.version_min]
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
-        # gRPC demands "h2". The port for HTTP has the same context as that for clients, so its protocol stands first.
-        context.set_alpn_protocols(["http/1.1", "h2"] if is_server else ["h2"])
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate authority is trusted without its root
+        context.set_alpn_protocols([alpn])  # a TCP port needs "h2" too, to tell a gRPC caller why it is refused
         if is_server:
             context.num_tickets = 0  # a resumed session would not show its certificate again
         elif ssl.OPENSSL_VERSION_INFO < (3, 5):  # later ones offer post-quantum key exchange, which this would turn off
             context.set_ecdh_curve("prime256v1")  # the default, X25519, cost a node four times as much with OpenSSL 3.0
         try:
-            context.load_verify_locations(self._ca)
-        except OSError:
-            raise ConfigError(f"TLS ca {self._ca}: is damaged: copy it again") from None
-        try:
             if self.tls.cert:
-                context.load_cert_chain(self._cert, self._key, password=b"")  # never ask at the terminal
+                with openssl_path(self._cert, "cert") as cert, openssl_path(self._key, "key") as key:
+                    context.load_cert_chain(cert, key, password=b"")  # never ask at the terminal
         except OSError:
             raise ConfigError(
                 f"TLS key {self._key}: is not the key of {self._cert}, or one of them is damaged: copy both again"
             ) from None
+        _load_authorities(context, self._ca, "ca")
         return context
 
     def _verify_own(self, loaded: Loaded) -> dict[str, Any]:
         """Return the node's certificate, verified by a handshake with itself as peers would. Raises ConfigError."""
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        caller, called = loaded.dialing.wrap_bio(back, there), loaded.for_peers.wrap_bio(there, back, server_side=True)
         try:
-            for side in (caller, called) * 4:
-                with contextlib.suppress(ssl.SSLWantReadError):
-                    side.do_handshake()
+            own = _shake_hands(loaded.dialing, loaded.accepting["peers"])
         except ssl.SSLError as error:
             raise ConfigError(
                 f"TLS cert {self._cert}: is no valid certificate of a node under the authority {self._ca} "
                 f"({ssl_reason(error)}): make one with `aegis cert node {self.node}`"
             ) from None
-        own: dict[str, Any] = called.getpeercert() or {}
-        if reason := node_mismatch(read_certified(own["subject"]), self.node):
+        certified, subject_error = parse_subject(own["subject"])
+        if reason := subject_error or node_mismatch(certified, self.node):
             raise ConfigError(f"TLS cert {self._cert}: {reason}")
         return own
 
@@ -254,22 +285,23 @@ def load_credentials(tls: Tls | None, node: NodeId = "") -> Credentials | None:
     return None if tls is None else Credentials(tls, node)
 
 
-def read_pem(path: Path, what: Literal["ca", "cert", "key"]) -> bytes:
-    """Return the content of a PEM file. Raises ConfigError for any other, and for a key that other users can read."""
-    place = f"TLS {what} {path}"
+def _load_authorities(context: ssl.SSLContext, path: Path, what: Literal["ca", "cert"]) -> None:
+    """Make `context` trust the certificates in a PEM file. Raises ConfigError."""
     try:
-        found = path.stat()
-        content = path.read_bytes() if stat.S_ISREG(found.st_mode) and found.st_size <= _FILE_BYTES_MAX else b""
-    except OSError as error:
-        raise ConfigError(f"{place}: cannot be read ({error.strerror}): check the path; see `aegis cert`") from None
-    label = "PRIVATE KEY" if what == "key" else "CERTIFICATE"
-    if f"{label}-----".encode() not in content:
-        raise ConfigError(f"{place}: is no PEM file with a {label.lower()}: check the path; see `aegis cert`")
-    if what == "key" and b"ENCRYPTED" in content:
-        raise ConfigError(f"{place}: has a passphrase: remove it with `openssl pkey`")
-    if what == "key" and os.name == "posix" and found.st_mode & 0o027:
-        raise ConfigError(f"{place}: is open to other users (mode {found.st_mode & 0o777:o}): run `chmod 600` on it")
-    return content
+        with openssl_path(path, what) as readable:
+            context.load_verify_locations(readable)
+    except OSError:
+        raise ConfigError(f"TLS {what} {path}: is damaged: copy it again") from None
+
+
+def _shake_hands(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> dict[str, Any]:
+    """Run a handshake in memory, and return the dialing side's certificate. Raises ssl.SSLError."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller, called = dialing.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
+    for side in (caller, called) * 4:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return called.getpeercert() or {}
 
 
 def _expiry(certificate: dict[str, Any]) -> int:

@@ -16,7 +16,7 @@ from aegis_replication.errors import Refused
 from aegis_replication.ids import NodeId
 from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
-from aegis_replication.transport.tls import Certified, Credentials, node_mismatch, read_certified, ssl_reason
+from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason
 
 HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is over
 HANDSHAKES_MAX: Final = 1024  # unfinished on one port; the oldest gives way
@@ -34,6 +34,11 @@ P = TypeVar("P", bound=asyncio.Protocol)
 def certified_of(transport: asyncio.BaseTransport) -> Certified | None:
     """Return what the other side of a connection has proved; None if it showed no certificate with name and role."""
     return cast(Certified | None, transport.get_extra_info("certified"))
+
+
+def subject_error_of(transport: asyncio.BaseTransport) -> str:
+    """Return why the subject of the other side's certificate is invalid; "" if it is valid, or there is none."""
+    return transport.get_extra_info("subject_error") or ""
 
 
 def is_encrypted(transport: asyncio.BaseTransport) -> bool:
@@ -85,8 +90,8 @@ def wrap_blocking(
         raise ConnectionError(_NO_TLS) from None
     except ssl.SSLError as error:
         raise explain_failure(error) from None
-    certified = _read_peer(wrapped)
-    if reason := node_mismatch(certified):
+    certified, subject_error = _read_peer(wrapped)
+    if reason := subject_error or node_mismatch(certified):
         wrapped.close()
         raise Refused(f"TLS: {reason}")
     return wrapped, certified
@@ -97,14 +102,14 @@ def with_tls(
     credentials: Credentials | None,
     on_refused: Callable[[str], None],
     *,
-    for_peers: bool = False,
+    port: PortKind = "clients",
 ) -> Callable[[], asyncio.Protocol]:
     """Return the protocol factory for a port. With `credentials` callers may speak TLS or not: the protocols judge.
 
     A protocol gets its connection before the first byte, so the port's limits and deadlines cover the TLS handshake.
     `on_refused` is called with a line for the log when a handshake fails.
     """
-    return factory if credentials is None else _Acceptor(factory, credentials, on_refused, for_peers=for_peers)
+    return factory if credentials is None else _Acceptor(factory, credentials, on_refused, port=port)
 
 
 class _Acceptor:
@@ -116,10 +121,10 @@ class _Acceptor:
         credentials: Credentials,
         on_refused: Callable[[str], None],
         *,
-        for_peers: bool,
+        port: PortKind,
     ) -> None:
         self.on_refused = on_refused
-        self._factory, self._credentials, self._for_peers = factory, credentials, for_peers
+        self._factory, self._credentials, self._port = factory, credentials, port
         self._unfinished: dict[_Accepted, None] = {}  # the oldest first
         self._waiting: dict[_Accepted, None] = {}  # those of them with bytes for a next step
         self._is_scheduled = False
@@ -130,8 +135,7 @@ class _Acceptor:
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new handshake."""
-        loaded = self._credentials.current()
-        return loaded.for_peers if self._for_peers else loaded.for_clients
+        return self._credentials.current().accepting[self._port]
 
     def enqueue(self, layer: "_Accepted") -> None:
         """Take the next step of a handshake soon. Hundreds in one turn of the event loop would cost an election."""
@@ -167,6 +171,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
     def __init__(self) -> None:
         self.is_encrypted = False  # the handshake has succeeded
         self.certified: Certified | None = None
+        self.subject_error = ""
         self.failure: Exception | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
@@ -178,7 +183,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
             return False
         finally:
             self._flush()
-        self.certified = _read_peer(self._tls)
+        self.certified, self.subject_error = _read_peer(self._tls)
         return True
 
     def _flush(self) -> None:
@@ -252,7 +257,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return what the handshake has shown, or a fact of the socket."""
-        if name in ("certified", "is_encrypted"):
+        if name in ("certified", "is_encrypted", "subject_error"):
             return getattr(self, name)
         return self._socket.get_extra_info(name, default)
 
@@ -313,7 +318,7 @@ class _Dialed(_Layer):
         try:
             if not self._shake_hands():
                 return
-            if reason := node_mismatch(self.certified, self._node):
+            if reason := self.subject_error or node_mismatch(self.certified, self._node):
                 self.failure = Refused(f"TLS: {reason}")
         except ssl.SSLError as error:
             self.failure = explain_failure(error)
@@ -426,13 +431,13 @@ def _sni(host: str) -> str | None:
     return None if not host or is_ip_address(host) else host.removesuffix(".")
 
 
-def _read_peer(tls: ssl.SSLObject | ssl.SSLSocket) -> Certified | None:
-    """Return the name and role in the other side's verified certificate; None without them."""
+def _read_peer(tls: ssl.SSLObject | ssl.SSLSocket) -> tuple[Certified | None, str]:
+    """Return `parse_subject` of the other side's verified certificate; None and "" if there is no certificate."""
     try:
         certificate: dict[str, Any] = tls.getpeercert() or {}
-    except (ValueError, ssl.SSLError):  # text in it can't be decoded
-        return None
-    return read_certified(certificate.get("subject", ()))
+    except (ValueError, ssl.SSLError):
+        return None, "the certificate holds text that can't be decoded: issue it again"
+    return parse_subject(certificate.get("subject", ())) if certificate else (None, "")
 
 
 def explain_failure(error: ssl.SSLError) -> Exception:

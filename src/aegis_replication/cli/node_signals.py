@@ -1,0 +1,53 @@
+"""The signals of `aegis node start`: SIGTERM and SIGINT stop the node, and SIGHUP reloads its certificates."""
+
+import asyncio
+import os
+import signal
+from typing import Final
+
+from aegis_replication.transport.tls import Credentials
+
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
+_HANGUP_SECONDS: Final = 0.5  # a terminal may send SIGHUP shortly before it closes
+
+
+class NodeSignals:
+    """Handles this process's signals. The event loop's own handlers are not used, because they end with the loop."""
+
+    def __init__(self) -> None:
+        self.stop = asyncio.Event()
+        self.credentials: Credentials | None = None
+        self._loop = asyncio.get_running_loop()
+        self._had_terminal = _has_terminal()
+        for number in _SIGNALS:
+            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                signal.signal(number, lambda number, _frame: self._loop.call_soon_threadsafe(self._handle, number))
+
+    def ignore(self) -> None:
+        """Ignore further signals, so that a second one does not kill a node that is stopping."""
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+    def _handle(self, number: int) -> None:
+        """Act on one signal."""
+        if number in (signal.SIGTERM, signal.SIGINT):
+            self.stop.set()
+            return
+        if self.credentials:
+            self.credentials.reload()
+        if self._had_terminal:
+            self._loop.call_later(_HANGUP_SECONDS, self._stop_without_terminal)
+
+    def _stop_without_terminal(self) -> None:
+        """If the terminal was closed, stop the node."""
+        if not _has_terminal():
+            self.stop.set()
+
+
+def _has_terminal() -> bool:
+    """Return whether this process has a controlling terminal."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY))
+    except OSError:
+        return False
+    return True
