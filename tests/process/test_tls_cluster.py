@@ -347,8 +347,7 @@ async def test_a_nodes_certificate_is_an_admin_from_its_join_until_its_removal(c
         await db.put("k", "member")
 
         await (Cluster(db).decommission("n2") if shards else db.remove_node("n2"))
-        while (await db.members()).find("n2"):
-            await asyncio.sleep(0.02)
+        await db.remove_node("n2")  # as after a lost reply
 
         await assert_denied(db, "n2 was removed")
         cluster.kill_all()

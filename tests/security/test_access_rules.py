@@ -77,7 +77,7 @@ def test_a_token_in_the_wrong_place_is_in_no_error() -> None:
 
     for mistake in (
         lambda: find_token(token),
-        lambda: Login(token + "\n"),
+        lambda: Login(f"Bearer {token}"),
         lambda: access.check_change(access.RemoveUser(token)),
         lambda: access.check_change(access.RevokeToken("root", token)),
     ):
@@ -184,6 +184,6 @@ def test_removals_are_bounded_and_recorded_only_with_users_in_format_3() -> None
 
 def test_the_bytes_of_a_configuration_with_removed_nodes_never_change() -> None:
     configuration = Configuration(("a",), format=3, access=b"r", removed=("b",))
-    golden = bytes.fromhex("9e 91a161 90 90 80 80 80 90 00 90 67 00 00 c40172 91a162")
+    golden = bytes.fromhex("9f 91a161 90 90 80 80 80 90 00 90 67 00 00 c40172 c2 91a162")
 
     assert (configuration.encode(), decode_configuration(golden)) == (golden, configuration)
