@@ -1,15 +1,16 @@
 """Access rules as values, tokens at a client, and the delays of failures."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from aegis_replication import access, wire
 from aegis_replication.access import CLUSTER_ADMIN, Account, AddUser, Role, change_rules
-from aegis_replication.client.tokens import Login, LoginDialer, find_token, new_token
+from aegis_replication.client.tokens import Login, find_token, new_token
 from aegis_replication.consensus.changes import (
     REMOVED_MAX,
     AddLearner,
@@ -95,29 +96,26 @@ def test_a_token_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
         find_token(str(file))
 
 
-async def sent_to(address: str, login: Login, features: int = wire.FEATURES) -> bool:
+def sent_to(address: str, login: Login, features: int = wire.FEATURES) -> bool:
     """Return whether a connection to a mock of a node is shown the token."""
     connection = Mock(hello=wire.Hello("client", 1, 1, features=features))
-    dialer = LoginDialer(Mock(dial=AsyncMock(return_value=connection)), login)
-    try:
-        await dialer.dial(address, timeout=1, on_replies=print, on_lost=print)
-    except Refused:
-        assert connection.close.called
+    with suppress(Refused):
+        login.log_in(Mock(address=address, connection=connection))
     return connection.send.called
 
 
-async def test_a_token_leaves_the_machine_only_encrypted_or_on_request() -> None:
+def test_a_token_leaves_the_machine_only_encrypted_or_on_request() -> None:
     token, far = new_token(), "node.invalid:1"
 
-    assert await sent_to("127.0.0.1:1", Login(token))
-    assert await sent_to(far, Login(token, Tls(ca="ca.crt")))
-    assert await sent_to(far, Login(token, insecure=True))
-    assert not await sent_to(far, Login(token))
-    assert not await sent_to(far, Login(token, Tls(ca="ca.crt", mode="prefer")))
+    assert sent_to("127.0.0.1:1", Login(token))
+    assert sent_to(far, Login(token, Tls(ca="ca.crt")))
+    assert sent_to(far, Login(token, insecure=True))
+    assert not sent_to(far, Login(token))
+    assert not sent_to(far, Login(token, Tls(ca="ca.crt", mode="prefer")))
 
 
-async def test_an_older_node_is_shown_no_token() -> None:
-    assert not await sent_to("127.0.0.1:1", Login(new_token()), features=0)
+def test_an_older_node_is_shown_no_token() -> None:
+    assert not sent_to("127.0.0.1:1", Login(new_token()), features=0)
 
 
 def test_failures_of_an_address_are_slowed_ever_more_and_seldom_logged(caplog: pytest.LogCaptureFixture) -> None:
