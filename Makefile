@@ -125,7 +125,7 @@ laws: install ## the property tests alone, with EXAMPLES=10000 for each law and 
 	LAW_EXAMPLES=$(EXAMPLES) $(BIN)/pytest tests/laws --hypothesis-profile=laws --timeout 3600 -n $(WORKERS) --dist worksteal
 
 fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="frame query" for some
-	$(BIN)/python tests/fuzz/run_fuzz.py --inputs $(INPUTS) --seed $(SEED) $(DECODERS)
+	$(BIN)/python -m tests.fuzz.run_fuzz --inputs $(INPUTS) --seed $(SEED) $(DECODERS)
 
 sync: install ## write the blocking API, src/aegis_replication/sync/, from the async one
 	$(BIN)/python tools/make_sync.py

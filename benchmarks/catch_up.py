@@ -20,11 +20,11 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.client.client import Client, connect
+from aegis_replication import Client, connect
+from aegis_replication._server.observability.rows import home_of
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.log import Kind, LogWrite, make_entry
-from aegis_replication.observability.rows import home_of
-from aegis_replication.processes import LocalProcesses
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command, join_commands
 from aegis_replication.storage.directory import DirectoryStorage
 

@@ -30,11 +30,11 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import aegis_replication as aegis
+from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.output import print_rows
 from aegis_replication.crdt import ORSet
-from aegis_replication.link_proxy import LinkProxy
-from aegis_replication.processes import LocalProcesses
 
 AT_ONCE = 256
 LARGE_SET = 10_000

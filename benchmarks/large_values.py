@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.client.client import connect
+from aegis_replication import connect
+from aegis_replication._server.observability.rows import home_of
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import AegisError
-from aegis_replication.observability.rows import home_of
-from aegis_replication.processes import LocalProcesses
 
 MEBIBYTE = 1024 * 1024
 KEYS = 200  # whatever the number of clients: the state is equally large

@@ -12,10 +12,10 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from aegis_replication.bench.kv import KvBench, local_cluster, measure
+from aegis_replication._tools.bench.kv import KvBench, local_cluster, measure
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli.output import print_rows, say
 from aegis_replication.errors import AegisError
-from aegis_replication.processes import LocalProcesses
 
 BUSY_FIGURES = ("writes_per_second", "writes_per_cpu_second", "commands_per_entry", "p99_ms", "elections")
 LONE_SECONDS = 2.0

@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 
 import aegis_replication as aegis
-from aegis_replication.client.client import Client
+from aegis_replication import Client
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cluster import Cluster
-from aegis_replication.processes import LocalProcesses
 from aegis_replication.shard.catalog import Sharding
 
 KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 12, 100, 2000

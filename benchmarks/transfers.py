@@ -37,9 +37,9 @@ from random import Random
 from typing import Any, TypeAlias
 
 import aegis_replication as aegis
+from aegis_replication._tools.harness.processes import LocalProcesses, free_ports, local_sharding
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.output import print_rows
-from aegis_replication.processes import LocalProcesses, free_ports, local_sharding
 
 ACCOUNTS = 1_000
 WARM_UP_SECONDS = 0.5

@@ -29,8 +29,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from aegis_replication.bench.kv import KvBench, run_kv
-from aegis_replication.processes import free_ports
+from aegis_replication._tools.bench.kv import KvBench, run_kv
+from aegis_replication._tools.harness.processes import free_ports
 
 TICKS = os.sysconf("SC_CLK_TCK")
 

@@ -5,22 +5,30 @@ python examples/secure_cluster.py        (needs the extra "cert")
 
 import asyncio
 import logging
+import socket
 import tempfile
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import aegis_replication as aegis
-from aegis_replication.certificates import Authority
 from aegis_replication.errors import Refused
-from aegis_replication.processes import free_ports
+from aegis_replication.transport.certificates import Authority
 
 NODES = ("n1", "n2", "n3")
+
+
+def free_addresses(count: int) -> list[str]:
+    """Return loopback addresses on which nothing listens."""
+    with ExitStack() as held:
+        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
 
 
 async def main(directory: str) -> None:
     authority = Authority.create(f"{directory}/certs")  # aegis cert init
     alice = aegis.Tls(authority.issue("client", "alice").cert)  # aegis cert client alice
     foreign = Authority.create(f"{directory}/other").issue("client", "alice")
-    peers, clients = ({name: f"127.0.0.1:{port}" for name, port in zip(NODES, free_ports(3))} for _ in range(2))
+    addresses = free_addresses(6)
+    peers, clients = dict(zip(NODES, addresses[:3])), dict(zip(NODES, addresses[3:]))
 
     async with AsyncExitStack() as running:
         for name in NODES:

@@ -7,12 +7,12 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
-import steady_time
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication.storage.directory import DirectoryStorage
+from tests.support import steady_time
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
 settings.register_profile(
@@ -32,7 +32,7 @@ steady_time.install()
 gc.set_threshold(50_000, 10, 10)
 
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
-FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/stories/")
+FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/simulation/stories/")
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 

@@ -16,17 +16,22 @@ PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
 # By file that is written: which classes and functions have a blocking twin, and where they come from.
 FILES = {
     "sync/operations.py": (
-        ("MembersClient", "client.members"),
-        ("UsersClient", "client.users"),
-        ("BackupClient", "client.backup"),
+        ("MembersClient", "_client.admin.members"),
+        ("UsersClient", "_client.admin.users"),
+        ("BackupClient", "_client.admin.backup"),
     ),
     "sync/client.py": (
-        ("WriteBatch", "client.batch"),
-        ("Transaction", "client.transactions"),
-        ("Client", "client.client"),
-        ("connect", "client.client"),
+        ("WriteBatch", "_client.batch"),
+        ("Transaction", "_client.transactions.transaction"),
+        ("Client", "_client.client"),
+        ("connect", "_client.client"),
     ),
-    "sync/local.py": (("Database", "local"), ("LocalCluster", "local"), ("open", "local"), ("restore", "local")),
+    "sync/local.py": (
+        ("Database", "_server.local"),
+        ("LocalCluster", "_server.local"),
+        ("open", "_server.local"),
+        ("restore", "_server.local"),
+    ),
 }
 STUB = "sync/__init__.pyi"
 SUBJECTS = {
@@ -49,7 +54,7 @@ TWINS = {
 
 # Methods that call the user's code, which is to run in the caller's thread: their bodies are copied without `await`.
 # Each comes with what its body needs.
-COPIED = {"transact": "from aegis_replication.client.arguments import blocking_result"}
+COPIED = {"transact": "from aegis_replication._client.arguments import blocking_result"}
 
 WORDS = (
     (r"Any number of tasks of one event loop may", "Any number of threads may"),
@@ -112,7 +117,10 @@ class Writer:
 
     def __init__(self, module: str) -> None:
         self.module = module
-        self.needed: set[str] = {"from typing import Any, Self", "from aegis_replication.loop_thread import LoopThread"}
+        self.needed: set[str] = {
+            "from typing import Any, Self",
+            "from aegis_replication._base.loop_thread import LoopThread",
+        }
 
     def imports(self) -> list[str]:
         """Import statements, the standard library first."""
@@ -133,7 +141,7 @@ class Writer:
         twin = ast.unparse(original.returns).strip("'") if original.returns else "None"
         self.need(source, original)
         thread = "CurrentBackground" if original.name == "connect" else "background"  # only clients survive a fork
-        self.needed.add(f"from aegis_replication.loop_thread import {thread}")
+        self.needed.add(f"from aegis_replication._base.loop_thread import {thread}")
         made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
         result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
@@ -166,7 +174,7 @@ class Writer:
             return around
         original = next(method for method in methods if method.name == "__init__")
         self.need(source, original)
-        self.needed.add("from aegis_replication.loop_thread import background")
+        self.needed.add("from aegis_replication._base.loop_thread import background")
         return (
             f"{around}\n\n    def __init__(self, {signature(original)}) -> None:\n"
             f"        self._inner = {source.alias}.{name}({call_arguments(original)})\n"

@@ -24,9 +24,9 @@ import msgspec
 
 import steady_load
 from aegis_replication import AegisError, __version__
+from aegis_replication._tools.verify.plan import KINDS, Fault
+from aegis_replication._tools.verify.run import ELECTION_TIMEOUT_MS, VerifyPlan, VerifyReport, verify
 from aegis_replication.storage.files import RealFiles
-from aegis_replication.verify.plan import KINDS, Fault
-from aegis_replication.verify.run import ELECTION_TIMEOUT_MS, VerifyPlan, VerifyReport, verify
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "tests" / "last-runs.md"
@@ -67,9 +67,12 @@ ROWS = (
     ("full disk: no file grows, or nothing can be written", "histories, as ENOSPC from the node's file calls"),
     ("wall clock: jumps of up to an hour, 20 % too fast or slow", "histories, as the process sees its clock"),
     ("unsynced writes lost (power cut); a reply only after a majority's flush", "`make test`: tests/process"),
-    ("EIO from write and fsync", "`make test`: tests/process, tests/storage"),
-    ("torn write at every byte; flipped bits in log, votes, snapshots", "`make test`: tests/storage"),
-    ("garbage, oversize lengths, slow handshakes on every port", "`make test`: tests/transport, tests/admin_http"),
+    ("EIO from write and fsync", "`make test`: tests/process, tests/unit/storage"),
+    ("torn write at every byte; flipped bits in log, votes, snapshots", "`make test`: tests/unit/storage"),
+    (
+        "garbage, oversize lengths, slow handshakes on every port",
+        "`make test`: tests/unit/transport, tests/unit/server/http",
+    ),
     ("packets dropped, doubled, reordered", "absent: TCP hides them; the simulator has them"),
     (
         "no file or connection more can be opened (EMFILE); EIO from read, of a running and of a starting node",
@@ -80,7 +83,7 @@ ROWS = (
     ("the same clock frozen", "absent: the simulator has it"),
     ("wiped disk under an old id: refused, then removed and added anew", "histories"),
     ("members replaced, added and removed under kills and partitions", "histories"),
-    ("corrupt snapshot on its way, sender dying midway", "absent: the simulator and tests/storage have it"),
+    ("corrupt snapshot on its way, sender dying midway", "absent: the simulator and tests/unit/storage have it"),
     ("flood of ten times what a leader may take: refusals, and memory that stays bounded", "histories"),
     ("a node away for a fifth of the load and more, then level by a snapshot", "histories"),
 )

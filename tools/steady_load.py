@@ -20,9 +20,9 @@ from typing import NamedTuple
 import msgspec
 
 import aegis_replication as aegis
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, local_sharding
+from aegis_replication._tools.verify.faulty_node import ENVIRONMENT, Trouble
 from aegis_replication.crdt import LWWRegister
-from aegis_replication.processes import LocalProcesses, NodeProcess, local_sharding
-from aegis_replication.verify.faulty_node import ENVIRONMENT, Trouble
 
 MIB = 1024 * 1024
 KEYS, VALUE_BYTES, WRITERS = 160, 32 * 1024, 32
@@ -94,7 +94,7 @@ def _run_cluster(gib: float, shards: int | None, *, slow_disk: bool) -> list[Res
             Path(directory),
             sharding=local_sharding(shards, 3),
             environment={ENVIRONMENT: str(trouble)},
-            launcher=(sys.executable, "-m", "aegis_replication.verify.faulty_node"),
+            launcher=(sys.executable, "-m", "aegis_replication._tools.verify.faulty_node"),
         ) as cluster:
             cluster.start()
             cluster.wait_leader()

@@ -7,16 +7,18 @@ The public list. Each name is loaded at its first use, so that importing the pac
 from importlib import import_module
 from typing import Any
 
+from aegis_replication._base import aliases as _aliases
+
 __version__ = "0.1.0"
 
 _HOMES = {
     # a database: connected to, embedded, or as a cluster in a test
-    "connect": "client.client",
-    "Client": "client.client",
-    "open": "local",
-    "Database": "local",
-    "LocalCluster": "local",
-    "restore": "local",
+    "connect": "_client.client",
+    "Client": "_client.client",
+    "open": "_server.local",
+    "Database": "_server.local",
+    "LocalCluster": "_server.local",
+    "restore": "_server.local",
     "Sharding": "shard.catalog",
     "Tls": "transport.tls",
     # what it takes and answers
@@ -24,22 +26,22 @@ _HOMES = {
     "Page": "state_machine.commands",
     "Swap": "state_machine.commands",
     "BatchResult": "state_machine.commands",
-    "NodeStatus": "client.client",
+    "NodeStatus": "_client.client",
     "Settled": "errors",
-    "WriteBatch": "client.batch",
-    "MachineProxy": "client.machines",
-    "ObjectHandle": "client.objects",
+    "WriteBatch": "_client.batch",
+    "MachineProxy": "_client.machines",
+    "ObjectHandle": "_client.objects.handle",
     # what happens together, and on which nodes
     "Cluster": "cluster",
     "Transaction": "transaction",
     "TransactionCoordinator": "transaction",
     "TwoPhaseCommit": "transaction",
     # a machine of your own
-    "StateMachine": "state_machine.user",
-    "command": "state_machine.user",
-    "query": "state_machine.user",
+    "StateMachine": "state_machine._user.api",
+    "command": "state_machine._user.api",
+    "query": "state_machine._user.api",
     # Raft itself
-    "RaftConfig": "consensus.config",
+    "RaftConfig": "_core.consensus.config",
     "RaftNode": "raft",
     # where keys live
     "HashRing": "hash",
@@ -110,11 +112,13 @@ _MODULES = (
 
 __all__ = ["__version__", *_HOMES]
 
+_aliases.install()
+
 
 def __getattr__(name: str) -> Any:
     if name in _HOMES:
         value = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-    elif name in _MODULES:
+    elif name in _MODULES or _aliases.is_moved(name):
         value = import_module(f"{__name__}.{name}")
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""RaftNode, a node for programs that talk to Raft themselves. The algorithm is in `consensus.raft`."""
+"""RaftNode, a node for programs that talk to Raft themselves. The algorithm is in `_core.consensus.raft`."""
 
 import asyncio
 import os
@@ -9,14 +9,29 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.assembly import MachineLike, StorageLike
-from aegis_replication.client.arguments import TIMEOUT_SECONDS, seconds_of
-from aegis_replication.client.calls import describe, final_error, why_leaderless
-from aegis_replication.client.local_ports import CLIENT_HELLO
-from aegis_replication.client.machines import marked
-from aegis_replication.consensus.config import RaftConfig as RaftConfig
-from aegis_replication.embedded import EmbeddedNode, raise_failure
+from aegis_replication._base.forks import belongs_to_parent, in_children
+from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
+from aegis_replication._client.machines import marked
+from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
+from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
+from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    Message,
+    RequestVote,
+    SnapshotReply,
+    VoteReply,
+)
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.assembly import MachineLike, StorageLike
+from aegis_replication._server.embedded import EmbeddedNode, raise_failure
+from aegis_replication._server.node import Node
+from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication.errors import (
     AegisError,
     DeadlineExceeded,
@@ -29,11 +44,8 @@ from aegis_replication.errors import (
     Overloaded,
     Unavailable,
 )
-from aegis_replication.forks import belongs_to_parent, in_children
-from aegis_replication.ids import DATA_GROUP, NodeId, Term
-from aegis_replication.node import Node
-from aegis_replication.node.event_streams import BUFFER, EventStream
 from aegis_replication.state_machine import compat
+from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.state_machine.commands import (
     NO_SESSION,
     Command,
@@ -43,11 +55,25 @@ from aegis_replication.state_machine.commands import (
     encode_query,
     encoded_text,
 )
-from aegis_replication.state_machine.user import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
+
+__all__ = [
+    "RaftNode",
+    "RaftConfig",
+    "NodeId",
+    "RequestVote",
+    "VoteReply",
+    "AppendEntries",
+    "AppendReply",
+    "InstallSnapshot",
+    "SnapshotReply",
+    "Message",
+    "Raft",
+    "MemberChange",
+]
 
 CALLS_MAX: Final = 100_000
 

@@ -7,7 +7,10 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication.atomic_commit import (
+from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._client.client import Client
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._core.transactions.atomic_commit import (
     AbortAck,
     AbortRequest,
     CommitAck,
@@ -21,10 +24,7 @@ from aegis_replication.atomic_commit import (
     TwoPhaseCommit,
     TwoPhaseMessage,
 )
-from aegis_replication.client.client import Client
-from aegis_replication.client.transactions import Transaction
 from aegis_replication.errors import Conflict, InvalidArgument, TransactionEnded
-from aegis_replication.ids import DATA_GROUP
 from aegis_replication.state_machine.commands import KeyValue
 
 __all__ = [

@@ -10,11 +10,11 @@ import pytest
 
 from aegis_replication.log import Entry, Kind, make_entry
 from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine._user.api import StateMachine, call, command, query
+from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.state_machine.user import StateMachine, call, command, query
-from aegis_replication.state_machine.user_machine import machine_for
 
 ENTRIES = 120
 

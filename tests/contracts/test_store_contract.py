@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
-from aegis_replication.state_machine.splitting import Split
 from aegis_replication.state_machine.store import OrderedStore
 
 KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff", repeat=length))

@@ -7,18 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from free_ports import NOBODY, addresses
 
-from aegis_replication.errors import LimitExceeded, Refused
-from aegis_replication.ids import NodeId
-from aegis_replication.transport import GrpcClientPort, GrpcPeerTransport
-from aegis_replication.transport.base import PeerTransport
-from aegis_replication.transport.client_connection import ClientConnection, connect_tcp
-from aegis_replication.transport.memory import MemoryNetwork
-from aegis_replication.transport.memory_clients import MemoryClientPort
-from aegis_replication.transport.tcp_clients import TcpClientPort
-from aegis_replication.transport.tcp_peers import TcpPeerTransport
-from aegis_replication.wire import (
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import (
     APPEND,
     COMMAND,
     INSTALL_SNAPSHOT,
@@ -38,6 +29,15 @@ from aegis_replication.wire import (
     encode_reply,
     encode_request,
 )
+from aegis_replication.errors import LimitExceeded, Refused
+from aegis_replication.transport import GrpcClientPort, GrpcPeerTransport
+from aegis_replication.transport.base import PeerTransport
+from aegis_replication.transport.client_connection import ClientConnection, connect_tcp
+from aegis_replication.transport.memory import MemoryNetwork
+from aegis_replication.transport.memory_clients import MemoryClientPort
+from aegis_replication.transport.tcp_clients import TcpClientPort
+from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from tests.support.free_ports import NOBODY, addresses
 
 HUNG_SECONDS = 60.0  # says "hung", measures nothing
 LIMITS = Limits(request_bytes=100_000, packet_bytes=1_500_000)

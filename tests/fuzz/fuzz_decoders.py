@@ -10,15 +10,19 @@ from typing import Any, NamedTuple
 from zlib import compress, crc32, decompress
 
 import msgspec
-from fuzz_inputs import encode, samples_of
-from fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_export, take_records
 
-from aegis_replication import access, admin, management, wire
-from aegis_replication.client.calls import final_error, named_leader, reply_text
-from aegis_replication.client.endpoints import parse_endpoints
+from aegis_replication._client.rpc.calls import final_error, named_leader, reply_text
+from aegis_replication._client.rpc.endpoints import parse_endpoints
+from aegis_replication._core.auth import rules
+from aegis_replication._core.auth.permissions import Permissions
+from aegis_replication._core.auth.rights import Rights
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.consensus.messages import AppendEntries, EntryFound, InstallSnapshot
+from aegis_replication._core.protocol import admin, management, wire
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.transactions import commands as two_phase
 from aegis_replication.config import loading
-from aegis_replication.consensus.configuration import Configuration, decode_configuration
-from aegis_replication.consensus.messages import AppendEntries, EntryFound, InstallSnapshot
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import (
     UNDECODABLE,
@@ -32,14 +36,10 @@ from aegis_replication.errors import (
     StorageError,
 )
 from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMeta, decode_entry, make_entry
-from aegis_replication.security.permissions import Permissions
-from aegis_replication.security.rights import Rights
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.state_machine import commands, two_phase
-from aegis_replication.state_machine.catalog import catalog_machine, shard_machine
-from aegis_replication.state_machine.member_programs import Program, describe_commands
-from aegis_replication.state_machine.splitting import Split
+from aegis_replication.state_machine import commands
+from aegis_replication.state_machine._user.member_programs import Program, describe_commands
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -50,6 +50,8 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.transport.grpc.messages import decode_field, encode_field
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.tls import node_mismatch, read_certified
+from tests.fuzz.fuzz_inputs import encode, samples_of
+from tests.fuzz.fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_export, take_records
 
 
 class Decoder(NamedTuple):
@@ -93,7 +95,7 @@ QUERIES = samples_of(commands.Query | two_phase.Unsettled)
 ORDERS = {
     wire.ADMIN: (admin.decode_admin, samples_of(admin.AdminRequest)),
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),
-    wire.ACCESS: (access.decode_access, samples_of(access.AccessRequest)),
+    wire.ACCESS: (rules.decode_access, samples_of(rules.AccessRequest)),
     wire.BACKUP: (wire.decode_backup_read, samples_of(tuple[int, int, int])),
     wire.SHARD_BACKUP: (decode_backup_request, samples_of(BackupRequest)),
     wire.READ: (wire.decode_read, [wire.encode_read(5, QUERIES[0])]),
@@ -101,7 +103,7 @@ ORDERS = {
 REQUESTS = {wire.COMMAND: COMMANDS, wire.QUERY: QUERIES} | {kind: each[1] for kind, each in ORDERS.items()}
 DETAILS = samples_of(str | tuple[str, str]) + samples_of(tuple[str, int, int, str]) + samples_of(tuple[str, bytes])
 SHARD = shard_machine()
-check_rights = partial(Permissions(has_keys=True, is_sharded=False).check, Rights("u", [access.Role("admin", b"k")]))
+check_rights = partial(Permissions(has_keys=True, is_sharded=False).check, Rights("u", [rules.Role("admin", b"k")]))
 
 
 def _handshake(data: bytes) -> None:
@@ -318,7 +320,7 @@ DECODERS = {
     "group-configuration": one_of(
         (ProtocolError,),
         (decode_configuration, samples_of(Configuration)),
-        (access.list_users, samples_of(access.Rules)),
+        (rules.list_users, samples_of(rules.Rules)),
     ),
     "configuration-file": Decoder(_settings, SETTINGS, (ConfigError,)),
     "addresses": Decoder(

@@ -3,13 +3,13 @@
 from zlib import crc32
 
 import msgspec
-from object_samples import CALLS
 
-from aegis_replication.objects import methods
-from aegis_replication.objects.export import MAGIC, decode_export
-from aegis_replication.objects.records import Run, decode_records, read_copy
-from aegis_replication.objects.store import ObjectLimits, ObjectStore
+from aegis_replication._core.objects import methods
+from aegis_replication._core.objects.export import MAGIC, decode_export
+from aegis_replication._core.objects.records import Run, decode_records, read_copy
+from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication.state_machine.base import finish
+from tests.fuzz.object_samples import CALLS
 
 KINDS = [*CALLS]
 OBJECT_CALLS = [

@@ -9,8 +9,8 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 
-from fuzz_decoders import DECODERS, feed
-from fuzz_inputs import generate
+from tests.fuzz.fuzz_decoders import DECODERS, feed
+from tests.fuzz.fuzz_inputs import generate
 
 GROWTH_MIB_MAX = 16
 ADDRESS_SPACE_BYTES = 2 * 1024**3  # so that an allocation for a length that lies fails, even if it is never touched

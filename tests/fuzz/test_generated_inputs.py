@@ -4,8 +4,9 @@ import tracemalloc
 from itertools import islice
 
 import pytest
-from fuzz_decoders import DECODERS, Decoder, feed
-from fuzz_inputs import generate
+
+from tests.fuzz.fuzz_decoders import DECODERS, Decoder, feed
+from tests.fuzz.fuzz_inputs import generate
 
 INPUTS = 1000
 PEAK_BYTES_MAX = 16 * 1024 * 1024

@@ -14,7 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from aegis_replication.ids import OWN_GROUP
+from aegis_replication._base.ids import OWN_GROUP
 from aegis_replication.log import (
     FORMAT_LOWEST,
     Entry,

@@ -1,18 +1,17 @@
 """Makes the golden directory with objects, once for each format of their entries and snapshots.
 
-PYTHONPATH=tests/fuzz python tests/golden/make_objects.py tests/golden/objects-1
+python -m tests.golden.make_objects tests/golden/objects-1
 """
 
 import asyncio
 import sys
 from pathlib import Path
 
-from object_samples import CALLS
-
 import aegis_replication as aegis
-from aegis_replication.objects.store import ObjectLimits
+from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
+from tests.fuzz.object_samples import CALLS
 
 
 async def main(path: Path) -> None:

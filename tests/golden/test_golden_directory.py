@@ -5,12 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from make_directory import IDENTITY, RENEWED, SHARDED, show
 
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, EntryId, Kind, LogWrite, make_entry
 from aegis_replication.storage.base import FORMAT_VERSION
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.inspection import Inspection
+from tests.golden.make_directory import IDENTITY, RENEWED, SHARDED, show
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(HERE.glob("directory-*[0-9]"))

@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
-from aegis_replication.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.commands import Get, encode_query
 
 GOLDEN = json.loads(Path(__file__).with_name("lift-3.json").read_text(encoding="utf-8"))

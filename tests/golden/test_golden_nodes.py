@@ -5,10 +5,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from make_nodes import WRITES, Seats
-from make_users import ROOT, SHOP
 
 import aegis_replication as aegis
+from tests.golden.make_nodes import WRITES, Seats
+from tests.golden.make_users import ROOT, SHOP
 
 WITH_SHARDS = ["nodes-3e86c43.tar.xz"]
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from make_values import MADE
 
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import IncompatibleVersion, UndecodableBytes
 from aegis_replication.vector_clock.codec import FORMAT_VERSION
+from tests.golden.make_values import MADE
 
 HERE = Path(__file__).parent
 GOLDEN: dict[str, str] = json.loads((HERE / f"values-{FORMAT_VERSION}.json").read_text())

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aegis_replication.observability.metrics import METRICS
+from aegis_replication._server.observability.metrics import METRICS
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "prometheus"
 RULES = (DIRECTORY / "aegis.rules.yml").read_text(encoding="utf-8")

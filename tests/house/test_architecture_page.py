@@ -17,7 +17,7 @@ def layers() -> str:
 
 
 def exists(name: str) -> bool:
-    """`name` is a module of the package, or something in one, such as `client.client.Client.put`."""
+    """`name` is a module of the package, or something in one, such as `_client.client.Client.put`."""
     module, *attributes = name.removeprefix("aegis_replication.").split(".")
     found = import_module(f"aegis_replication.{module}")
     for attribute in attributes:
@@ -47,6 +47,6 @@ def test_every_name_on_the_page_exists() -> None:
 
 
 def test_a_name_that_is_gone_is_noticed() -> None:
-    assert exists("client.client.Client.put")
-    assert not exists("client.client.Client.never_was")
-    assert not exists("client.never_was")
+    assert exists("_client.client.Client.put")
+    assert not exists("_client.client.Client.never_was")
+    assert not exists("_client.never_was")

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from aegis_replication.observability.metrics import METRICS
+from aegis_replication._server.observability.metrics import METRICS
 
 PAGE = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (gauge|counter|histogram) \| (.*?) ?\| (.+) \|$", re.MULTILINE)

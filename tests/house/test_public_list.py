@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 import aegis_replication
-from aegis_replication import local, sync
-from aegis_replication.client import batch, client
+from aegis_replication import sync
+from aegis_replication._client import batch, client
+from aegis_replication._server import local
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "aegis_replication"
@@ -73,7 +74,11 @@ def test_importing_the_package_loads_none_of_its_parts() -> None:
 
     loaded = set(result.stdout.split())
 
-    assert {name for name in loaded if name.startswith("aegis_replication")} == {"aegis_replication"}
+    assert {name for name in loaded if name.startswith("aegis_replication")} == {
+        "aegis_replication",
+        "aegis_replication._base",
+        "aegis_replication._base.aliases",
+    }
     assert not loaded & {"asyncio", "msgspec"}
 
 

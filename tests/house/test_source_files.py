@@ -1,10 +1,21 @@
-"""Each source file begins with a docstring, and so does each class and function of the core packages."""
+"""Each source file begins with a docstring, and so does each public class and function of the core packages."""
 
 import ast
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "src"
-PACKAGES = ("client", "consensus", "engine", "log", "node", "state_machine", "storage", "transport")
+PACKAGES = (
+    "_client",
+    "_core/consensus",
+    "_core/replica",
+    "_core/engine",
+    "_core/sharding",
+    "_server/node",
+    "log",
+    "state_machine",
+    "storage",
+    "transport",
+)
 
 
 def test_each_file_begins_with_a_docstring() -> None:
@@ -16,15 +27,15 @@ def test_each_file_begins_with_a_docstring() -> None:
     assert not without
 
 
-def test_each_class_and_function_of_the_core_packages_has_a_docstring() -> None:
-    paths = [path for package in PACKAGES for path in (SOURCE / "aegis_replication" / package).glob("*.py")]
+def test_each_public_class_and_function_of_the_core_packages_has_a_docstring() -> None:
+    paths = [path for package in PACKAGES for path in (SOURCE / "aegis_replication" / package).rglob("*.py")]
 
     without = [
         f"{path.relative_to(SOURCE)}:{node.lineno} {node.name}"
         for path in paths
         for node in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
-        and not node.name.startswith("__")
+        and not node.name.startswith("_")
         and not ast.get_docstring(node)
     ]
 

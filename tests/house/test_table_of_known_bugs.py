@@ -1,4 +1,4 @@
-"""Every test that tests/known-bugs.md and tests/security-checklist.md name exists."""
+"""Every test that tests/known-bugs.md and tests/unit/core/auth-checklist.md name exists."""
 
 import ast
 import re

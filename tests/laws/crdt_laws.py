@@ -6,11 +6,11 @@ from itertools import combinations
 from typing import Any
 
 import pytest
-from crdt_histories import History, Life, Step, joined, same
 
-from aegis_replication.crdt import Delta, LWWRegister
+from aegis_replication.crdt import BoundedCounter, Delta, LWWRegister
 from aegis_replication.crdt.renaming import RETIRED, Renaming, Retired
-from aegis_replication.errors import ActorReused, BehindStableCut
+from aegis_replication.errors import ActorReused, BehindStableCut, InsufficientRights
+from tests.laws.crdt_histories import History, Life, Step, joined, same
 
 
 def law_join(life: Life, taken: list[Step]) -> None:
@@ -272,3 +272,28 @@ LAWS = [
     law_sessions,
     law_watchers,
 ]
+
+
+def check_bound(taken: list[tuple[int, int, int, int]], bound: int) -> None:
+    counters = [BoundedCounter(name, bound=bound) for name in "abc"]
+    spent = made = 0
+    for action, at, other, amount in taken:
+        try:
+            if action == 0:
+                counters[at].increment(amount)
+                made += amount
+            elif action == 1:
+                counters[at].decrement(amount)
+                spent += amount
+            elif action == 2 and at != other:
+                counters[at].transfer("abc"[other], amount)
+            else:
+                counters[at].merge(counters[other])
+        except InsufficientRights:
+            assert amount > counters[at].rights()
+        whole = BoundedCounter(bound=bound)
+        for each in counters:
+            whole.merge(each)
+        assert whole.value() == bound + made - spent >= bound, "L14"
+        assert sum(whole.rights(name) for name in "abc") == made - spent
+        assert all(each.rights() <= whole.rights(each.actor) for each in counters)

@@ -8,8 +8,6 @@ tells of its own event alone, so what had died before is no business of it.)
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from crdt_histories import Step
-
 from aegis_replication.crdt import (
     Bag,
     Delta,
@@ -21,6 +19,7 @@ from aegis_replication.crdt import (
     ResettableCounter,
     RWSet,
 )
+from tests.laws.crdt_histories import Step
 
 
 class Event(NamedTuple):

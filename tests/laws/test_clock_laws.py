@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-import clock_laws as laws
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from aegis_replication.vector_clock import DottedVersionVectorSet, VectorClock
+from tests.laws import clock_laws as laws
 
 
 @given(three=st.tuples(laws.clocks, laws.clocks, laws.clocks) | st.tuples(laws.vectors, laws.vectors, laws.vectors))

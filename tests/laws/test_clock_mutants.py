@@ -7,7 +7,6 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeAlias
 
-import clock_laws as laws
 import pytest
 from hypothesis import Phase, find, settings
 from hypothesis import strategies as st
@@ -26,6 +25,7 @@ from aegis_replication.vector_clock import (
     values,
     versioned,
 )
+from tests.laws import clock_laws as laws
 
 Entry: TypeAlias = tuple[int, tuple[Any, ...]]
 

@@ -1,9 +1,10 @@
 """Does every replicated type, nested ones too, keep the laws of a delta-state lattice?"""
 
 import pytest
-from crdt_histories import LIVES, Step, steps
-from crdt_laws import LAWS
 from hypothesis import example, given
+
+from tests.laws.crdt_histories import LIVES, Step, steps
+from tests.laws.crdt_laws import LAWS
 
 # Histories on which a type once broke a law: tried before any other.
 ONCE_BROKEN: dict[str, list[list[Step]]] = {

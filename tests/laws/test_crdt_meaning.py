@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from crdt_histories import LIVES, History, Step, joined, steps
-from crdt_oracle import ORACLES, judge
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_replication.crdt import BoundedCounter, LWWMap, LWWRegister, MVRegister, ORSet
-from aegis_replication.errors import InsufficientRights
+from aegis_replication.crdt import LWWMap, LWWRegister, MVRegister, ORSet
+from tests.laws.crdt_histories import LIVES, History, Step, joined, steps
+from tests.laws.crdt_laws import check_bound
+from tests.laws.crdt_oracle import ORACLES, judge
 
 HOUR_MS = 3_600_000
 
@@ -127,31 +127,6 @@ def test_a_local_write_is_read_back_however_slow_the_clock(stamps: list[tuple[in
 def test_a_bounded_counter_never_falls_below_its_bound(taken: list[tuple[int, int, int, int]], bound: int) -> None:
     """L14: under partitions, lost merges and transfers; nor does any replica promise more than there is."""
     check_bound(taken, bound)
-
-
-def check_bound(taken: list[tuple[int, int, int, int]], bound: int) -> None:
-    counters = [BoundedCounter(name, bound=bound) for name in "abc"]
-    spent = made = 0
-    for action, at, other, amount in taken:
-        try:
-            if action == 0:
-                counters[at].increment(amount)
-                made += amount
-            elif action == 1:
-                counters[at].decrement(amount)
-                spent += amount
-            elif action == 2 and at != other:
-                counters[at].transfer("abc"[other], amount)
-            else:
-                counters[at].merge(counters[other])
-        except InsufficientRights:
-            assert amount > counters[at].rights()
-        whole = BoundedCounter(bound=bound)
-        for each in counters:
-            whole.merge(each)
-        assert whole.value() == bound + made - spent >= bound, "L14"
-        assert sum(whole.rights(name) for name in "abc") == made - spent
-        assert all(each.rights() <= whole.rights(each.actor) for each in counters)
 
 
 @pytest.mark.parametrize("make", [ORSet, LWWMap, MVRegister])

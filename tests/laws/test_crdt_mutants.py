@@ -5,8 +5,18 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
-from crdt_histories import LIVES, drawn_steps
-from crdt_laws import (
+
+from aegis_replication.crdt import counters, delta, encoding, fugue, kernel, maps, registers, replica, sequence, sets
+from aegis_replication.crdt.delta import Delta
+from aegis_replication.crdt.maps import ORMap
+from aegis_replication.crdt.renaming import Retired
+from aegis_replication.crdt.replica import Replica
+from aegis_replication.crdt.sets import GSet, ORSet, RWSet
+from aegis_replication.errors import AegisError
+from aegis_replication.vector_clock import VersionVector
+from tests.laws.crdt_histories import LIVES, drawn_steps
+from tests.laws.crdt_laws import (
+    check_bound,
     law_actors,
     law_bytes,
     law_collect,
@@ -18,17 +28,7 @@ from crdt_laws import (
     law_retire,
     law_shipped,
 )
-from crdt_oracle import judge
-from test_crdt_meaning import check_bound
-
-from aegis_replication.crdt import counters, delta, encoding, fugue, kernel, maps, registers, replica, sequence, sets
-from aegis_replication.crdt.delta import Delta
-from aegis_replication.crdt.maps import ORMap
-from aegis_replication.crdt.renaming import Retired
-from aegis_replication.crdt.replica import Replica
-from aegis_replication.crdt.sets import GSet, ORSet, RWSet
-from aegis_replication.errors import AegisError
-from aegis_replication.vector_clock import VersionVector
+from tests.laws.crdt_oracle import judge
 
 Patch = pytest.MonkeyPatch
 

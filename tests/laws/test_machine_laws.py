@@ -10,11 +10,11 @@ from hypothesis import strategies as some
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine._user.api import StateMachine, call, command, query
+from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED, Failure
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
-from aegis_replication.state_machine.user import StateMachine, call, command, query
-from aegis_replication.state_machine.user_machine import machine_for
 
 # Few keys that sort in interesting ways, and values that often are numbers or meet again.
 keys = some.sampled_from([b"", b"\0", b"a", b"a\0", b"ab", b"b", b"\xff", b"\xff\xff"])

@@ -3,7 +3,6 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import partition_laws as laws
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,6 +19,7 @@ from aegis_replication.partition import (
     Strategy,
     TimeStrategy,
 )
+from tests.laws import partition_laws as laws
 
 countries = st.sampled_from(["de", "fr", "us", "br", "jp"])
 whole = st.integers(-50, 50)

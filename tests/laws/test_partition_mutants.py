@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from random import Random
 from typing import Any
 
-import partition_laws as laws
 import pytest
 from hypothesis import Phase, find, settings
 from hypothesis import strategies as st
@@ -29,6 +28,7 @@ from aegis_replication.partition import (
     ranges,
     strategy,
 )
+from tests.laws import partition_laws as laws
 
 # Any counterexample will do, so none is shrunk.
 SEARCH = settings(max_examples=1_000, database=None, deadline=None, phases=[Phase.generate])

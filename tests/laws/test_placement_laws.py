@@ -1,12 +1,12 @@
 """Do all eight placements keep the laws of placement, whatever their nodes and keys?"""
 
-import placement_laws as laws
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from placement_laws import MAKERS, MINIMAL, NAMES, ORDERED, WEIGHTED
 
 from aegis_replication.hash import Node
+from tests.laws import placement_laws as laws
+from tests.laws.placement_laws import MAKERS, MINIMAL, NAMES, ORDERED, WEIGHTED
 
 EVERY = sorted(MAKERS)
 EXACT = ["ring", "ketama", "maglev", "bounded_load"]

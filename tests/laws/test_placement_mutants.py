@@ -7,12 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any
 
-import placement_laws as laws
 import pytest
 from hypothesis import Phase, find, settings
 from hypothesis import strategies as st
 from hypothesis.errors import NoSuchExample
-from placement_laws import MAKERS
 
 from aegis_replication.hash import (
     AnchorHash,
@@ -32,6 +30,8 @@ from aegis_replication.hash.anchor import Anchor
 from aegis_replication.hash.functions import mix
 from aegis_replication.hash.maglev import MaglevTable
 from aegis_replication.hash.ring import RingView
+from tests.laws import placement_laws as laws
+from tests.laws.placement_laws import MAKERS
 
 Keys = Sequence[Any]
 # Any counterexample will do, so none is shrunk.

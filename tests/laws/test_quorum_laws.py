@@ -5,7 +5,7 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_replication.consensus.quorum import (
+from aegis_replication._core.consensus.quorum import (
     NO_LIMIT,
     committed,
     election_outcome,

@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from raft_cluster import Cluster
-from variants import long
 
 from aegis_replication.log import Entry, EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.variants import long
 
 
 class Witness:

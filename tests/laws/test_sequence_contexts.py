@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from crdt_histories import LIVES, History, Step, drawn_steps, same, steps
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,6 +10,7 @@ from aegis_replication.crdt import ORMap, Text
 from aegis_replication.crdt.sequence import Sequence
 from aegis_replication.errors import ContextNotSeen, ContextTooOld, InvalidArgument
 from aegis_replication.vector_clock import VersionVector
+from tests.laws.crdt_histories import LIVES, History, Step, drawn_steps, same, steps
 
 
 def edit(sequence: Any, at: int, is_delete: bool, context: VersionVector | None, length: int) -> None:

@@ -3,7 +3,20 @@
 from typing import Any
 
 import pytest
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import (
+    AppendReply,
+    EntriesLacked,
+    EntriesWanted,
+    InstallSnapshot,
+    Loss,
+    RequestVote,
+    SnapshotReply,
+    VoteReply,
+)
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.log import EntryId
+from tests.support.raft_replicas import (
     CheckedRaft,
     append,
     entry,
@@ -16,19 +29,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import (
-    AppendReply,
-    EntriesLacked,
-    EntriesWanted,
-    InstallSnapshot,
-    Loss,
-    RequestVote,
-    SnapshotReply,
-    VoteReply,
-)
-from aegis_replication.log import EntryId
 
 STATE = Loss.of_state(EntryId(2, 4))  # what the damaged replica asks for
 

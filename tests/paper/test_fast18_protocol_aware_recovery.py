@@ -1,7 +1,22 @@
 """Protocol-aware recovery (FAST'18): a replica with damaged entries votes, doesn't lead, and gets them from others."""
 
 import pytest
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import (
+    AppendReply,
+    EntriesLacked,
+    EntriesWanted,
+    EntryFound,
+    InstallSnapshot,
+    Loss,
+    RequestVote,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+)
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.log import EntryId, ReplicatedLog
+from tests.support.raft_replicas import (
     append,
     broken,
     entry,
@@ -16,21 +31,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import (
-    AppendReply,
-    EntriesLacked,
-    EntriesWanted,
-    EntryFound,
-    InstallSnapshot,
-    Loss,
-    RequestVote,
-    SnapshotReply,
-    TimeoutNow,
-    VoteReply,
-)
-from aegis_replication.log import EntryId, ReplicatedLog
 
 LOG = (1, 1, 2, 2, 2)
 OLD, NEW = Introduction(), Introduction(format_highest=2)

@@ -1,8 +1,12 @@
 """Raft Figure 2, "Persistent state", and thesis §10.2: what must be on disk before a message leaves."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
+from aegis_replication.errors import StorageError
+from aegis_replication.log import EntryId, HardState
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     append,
     entry,
@@ -16,10 +20,6 @@ from raft_replicas import (
     terms_of,
     time_out,
 )
-
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
-from aegis_replication.errors import StorageError
-from aegis_replication.log import EntryId, HardState
 
 
 def test_a_vote_is_told_only_once_it_is_durable() -> None:

@@ -3,7 +3,15 @@
 from random import Random
 
 import pytest
-from raft_replicas import (
+
+from aegis_replication._core.consensus.changes import AddLearner
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration, make_configuration
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, InstallSnapshot
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.errors import ConfigError, IncompatibleVersion
+from aegis_replication.log import FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup, SnapshotMeta
+from tests.support.raft_replicas import (
     COMMANDS,
     CONFIGURATION,
     GROUP,
@@ -14,14 +22,6 @@ from raft_replicas import (
     settle,
     time_out,
 )
-
-from aegis_replication.consensus.changes import AddLearner
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.consensus.configuration import Configuration, make_configuration
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, InstallSnapshot
-from aegis_replication.errors import ConfigError, IncompatibleVersion
-from aegis_replication.log import FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup, SnapshotMeta
 
 OLD, NEW = Introduction(), Introduction(format_highest=2)
 

@@ -3,7 +3,21 @@
 from random import Random
 
 import pytest
-from raft_replicas import (
+
+from aegis_replication._core.consensus.configuration import decode_configuration, make_configuration
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    Message,
+    RequestVote,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+)
+from aegis_replication.errors import ProtocolError
+from aegis_replication.log import NOTHING, EntryId
+from tests.support.raft_replicas import (
     COMMANDS,
     Sent,
     append,
@@ -19,20 +33,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.configuration import decode_configuration, make_configuration
-from aegis_replication.consensus.messages import (
-    AppendEntries,
-    AppendReply,
-    InstallSnapshot,
-    Message,
-    RequestVote,
-    SnapshotReply,
-    TimeoutNow,
-    VoteReply,
-)
-from aegis_replication.errors import ProtocolError
-from aegis_replication.log import NOTHING, EntryId
 
 
 def test_a_strangers_messages_are_dropped() -> None:

@@ -1,6 +1,15 @@
 """Raft §5.1 and Figure 2, "All Servers": what terms decide."""
 
-from raft_replicas import (
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    RequestVote,
+    SnapshotReply,
+    VoteReply,
+)
+from aegis_replication.log import EntryId
+from tests.support.raft_replicas import (
     append,
     campaign,
     leader,
@@ -11,16 +20,6 @@ from raft_replicas import (
     snapshot_meta,
     told,
 )
-
-from aegis_replication.consensus.messages import (
-    AppendEntries,
-    AppendReply,
-    InstallSnapshot,
-    RequestVote,
-    SnapshotReply,
-    VoteReply,
-)
-from aegis_replication.log import EntryId
 
 
 def test_a_replica_starts_as_a_follower() -> None:

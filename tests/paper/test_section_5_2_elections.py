@@ -1,8 +1,11 @@
 """Raft §5.2: how a leader is elected."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendEntries, RequestVote, TimeoutNow, VoteReply
+from aegis_replication.log import EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     append,
     campaign,
     entry,
@@ -15,9 +18,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.messages import AppendEntries, RequestVote, TimeoutNow, VoteReply
-from aegis_replication.log import EntryId
 
 
 def test_a_follower_that_hears_nothing_starts_an_election() -> None:

@@ -1,8 +1,13 @@
 """Raft §5.3 and Figure 2, AppendEntries: how logs become the same."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.consensus.progress import REPLICATE
+from aegis_replication.errors import NotLeader
+from aegis_replication.log import NOTHING, EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     NO_OP,
     append,
@@ -18,11 +23,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.messages import AppendEntries, AppendReply
-from aegis_replication.consensus.progress import REPLICATE
-from aegis_replication.errors import NotLeader
-from aegis_replication.log import NOTHING, EntryId
 
 
 def test_a_leader_appends_a_command_and_sends_it_to_all() -> None:

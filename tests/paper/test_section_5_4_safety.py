@@ -1,8 +1,11 @@
 """Raft §5.4: a committed entry is never lost. Who may be elected, and what may be committed."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendReply, VoteReply
+from aegis_replication.log import EntryId, Kind
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     append,
     campaign,
@@ -19,10 +22,7 @@ from raft_replicas import (
     terms_of,
     told,
 )
-from variants import long
-
-from aegis_replication.consensus.messages import AppendReply, VoteReply
-from aegis_replication.log import EntryId, Kind
+from tests.support.variants import long
 
 
 @pytest.mark.parametrize(

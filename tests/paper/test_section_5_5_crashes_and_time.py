@@ -1,7 +1,9 @@
 """Raft §5.5 and §5.6: crashes, lost and repeated messages, and slow clocks."""
 
-from raft_cluster import Cluster
-from raft_replicas import (
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
+from aegis_replication.log import EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     append,
     leader,
@@ -14,9 +16,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, VoteReply
-from aegis_replication.log import EntryId
 
 
 def test_an_append_that_comes_twice_changes_nothing() -> None:

@@ -3,8 +3,19 @@
 from random import Random
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import (
+    Configuration,
+    ConfigurationStack,
+    decode_configuration,
+    make_configuration,
+)
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
+from aegis_replication.errors import ProtocolError
+from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup, ReplicatedLog
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     CONFIGURATION,
     GROUP,
     CheckedRaft,
@@ -21,17 +32,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.consensus.configuration import (
-    Configuration,
-    ConfigurationStack,
-    decode_configuration,
-    make_configuration,
-)
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, VoteReply
-from aegis_replication.errors import ProtocolError
-from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup, ReplicatedLog
 
 
 def configuration_entry(term: int, index: int, voters: str, **others: str) -> AppendEntries:

@@ -1,7 +1,12 @@
 """Raft §7: how a leader brings up a follower that lacks what is no longer in the log."""
 
-from raft_cluster import Cluster
-from raft_replicas import (
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
+from aegis_replication._core.consensus.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication.log import Entry, EntryId, SnapshotMeta
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     elected,
     entry,
@@ -12,12 +17,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
-from aegis_replication.consensus.progress import PROBE, REPLICATE, SNAPSHOT, Progress
-from aegis_replication.consensus.raft import Raft
-from aegis_replication.log import Entry, EntryId, SnapshotMeta
 
 
 def progress_of(raft: Raft, peer: str) -> Progress:

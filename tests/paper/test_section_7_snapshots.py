@@ -1,6 +1,8 @@
 """Raft §7: how a snapshot, a replica's own or its leader's, takes the place of the log."""
 
-from raft_replicas import (
+from aegis_replication._core.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
+from aegis_replication.log import Entry, EntryId, SnapshotMeta
+from tests.support.raft_replicas import (
     append,
     entry,
     leader,
@@ -12,9 +14,6 @@ from raft_replicas import (
     terms_of,
     told,
 )
-
-from aegis_replication.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
-from aegis_replication.log import Entry, EntryId, SnapshotMeta
 
 
 def install(meta: SnapshotMeta, term: int, offset: int = 0, total: int = 10) -> InstallSnapshot:

@@ -1,8 +1,12 @@
 """Raft §8; thesis §6.4: how a leader answers reads without writing, and never with an old value."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.consensus.reads import ReadQueue
+from aegis_replication.errors import NotLeader
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     append,
     leader,
@@ -12,10 +16,6 @@ from raft_replicas import (
     settle,
     time_out,
 )
-
-from aegis_replication.consensus.messages import AppendEntries, AppendReply
-from aegis_replication.consensus.reads import ReadQueue
-from aegis_replication.errors import NotLeader
 
 
 def test_a_read_waits_until_a_majority_has_answered_a_later_round() -> None:

@@ -1,7 +1,11 @@
 """Raft thesis §10.2: how much is on its way to a follower at once, and what happens if it gets lost."""
 
-from raft_cluster import Cluster
-from raft_replicas import (
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.consensus.progress import PROBE, REPLICATE, Progress
+from aegis_replication.log import FRAME_HEADER_BYTES, EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     COMMANDS,
     CheckedRaft,
     leader,
@@ -10,11 +14,6 @@ from raft_replicas import (
     settle,
     time_out,
 )
-
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.messages import AppendEntries, AppendReply
-from aegis_replication.consensus.progress import PROBE, REPLICATE, Progress
-from aegis_replication.log import FRAME_HEADER_BYTES, EntryId
 
 
 def progress_of(raft: CheckedRaft, peer: str) -> Progress:

@@ -3,13 +3,13 @@
 from itertools import pairwise
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import append, only, replica, replicating, settle, time_out, told
 
-from aegis_replication.consensus.changes import AddLearner, Remove
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import AppendReply, RequestVote, TimeoutNow
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.consensus.messages import AppendReply, RequestVote, TimeoutNow
+from aegis_replication._core.consensus.peer_info import Introduction
 from aegis_replication.errors import ChangePending, ChangeRefused, NotLeader, Overloaded, UnknownMember
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import append, only, replica, replicating, settle, time_out, told
 
 
 def acknowledge(raft, *peers: str) -> None:

@@ -1,8 +1,22 @@
 """Raft §6; thesis §4: how members change, and what must not happen on the way."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove, Replace, SetAddress
+from aegis_replication._core.consensus.configuration import decode_configuration, make_configuration
+from aegis_replication._core.consensus.messages import AppendReply, TimeoutNow, VoteReply
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.errors import (
+    ChangePending,
+    InvalidArgument,
+    LearnerLags,
+    MemberExists,
+    NotLeader,
+    UnknownMember,
+    WouldLoseQuorum,
+)
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     CONFIGURATION,
     elected,
     entry,
@@ -12,20 +26,6 @@ from raft_replicas import (
     replicating,
     settle,
     time_out,
-)
-
-from aegis_replication.consensus.changes import AddLearner, Demote, Promote, Remove, Replace, SetAddress
-from aegis_replication.consensus.configuration import decode_configuration, make_configuration
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import AppendReply, TimeoutNow, VoteReply
-from aegis_replication.errors import (
-    ChangePending,
-    InvalidArgument,
-    LearnerLags,
-    MemberExists,
-    NotLeader,
-    UnknownMember,
-    WouldLoseQuorum,
 )
 
 

@@ -1,6 +1,11 @@
 """Raft §6; thesis §4: who is listened to, what members say of themselves, and what is in force after a cut."""
 
-from raft_replicas import (
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.consensus.configuration import Configuration, make_configuration
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.log import EntryId
+from tests.support.raft_replicas import (
     CONFIGURATION,
     append,
     entry,
@@ -12,12 +17,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.changes import AddLearner, Remove
-from aegis_replication.consensus.configuration import Configuration, make_configuration
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, VoteReply
-from aegis_replication.log import EntryId
 
 
 def acknowledge(raft, *peers: str, index: int | None = None) -> None:

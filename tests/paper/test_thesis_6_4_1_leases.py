@@ -1,8 +1,15 @@
 """Thesis §6.4.1: when a leader may answer without asking, and what voters do for that. (Also §3.10, §4.2.3.)"""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._core.consensus.freshness import Freshness
+from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
+from aegis_replication.errors import ChangePending
+from aegis_replication.log import Entry
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     CONFIGURATION,
     CheckedRaft,
     append,
@@ -14,13 +21,6 @@ from raft_replicas import (
     time_out,
     told,
 )
-
-from aegis_replication.consensus.configuration import make_configuration
-from aegis_replication.consensus.freshness import Freshness
-from aegis_replication.consensus.lease import SAFE_PART
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
-from aegis_replication.errors import ChangePending
-from aegis_replication.log import Entry
 
 LEASE_MS = 150
 

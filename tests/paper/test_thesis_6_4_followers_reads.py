@@ -3,14 +3,14 @@
 from typing import Any
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import CheckedRaft, append, only, replica, replicating, settle, told
 
-from aegis_replication.consensus.freshness import Freshness
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, ReadIndex, ReadIndexReply
-from aegis_replication.consensus.reads import Question, ReadQueue
+from aegis_replication._core.consensus.freshness import Freshness
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, ReadIndex, ReadIndexReply
+from aegis_replication._core.consensus.reads import Question, ReadQueue
 from aegis_replication.errors import NotLeader
 from aegis_replication.log import EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import CheckedRaft, append, only, replica, replicating, settle, told
 
 
 def following(**arguments: Any) -> CheckedRaft:

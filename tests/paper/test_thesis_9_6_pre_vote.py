@@ -1,8 +1,11 @@
 """Raft thesis §9.6: a node asks whether it could win without disturbing a leader that others hear."""
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
+
+from aegis_replication._core.consensus.messages import AppendReply, RequestVote, VoteReply
+from aegis_replication.log import EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
     append,
     leader,
     only,
@@ -13,10 +16,7 @@ from raft_replicas import (
     time_out,
     told,
 )
-from variants import long
-
-from aegis_replication.consensus.messages import AppendReply, RequestVote, VoteReply
-from aegis_replication.log import EntryId
+from tests.support.variants import long
 
 
 def test_a_pre_candidate_enters_no_term_and_votes_for_nobody() -> None:

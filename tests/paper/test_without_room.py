@@ -1,10 +1,9 @@
 """Raft §5.3 on a full disk: what a follower answers to entries that it has no room for."""
 
-from raft_cluster import Cluster
-from raft_replicas import append, only, replica, settle, told
-
-from aegis_replication.consensus.messages import AppendReply
+from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication.log import EntryId
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import append, only, replica, settle, told
 
 
 def follower(room_bytes: int | None):

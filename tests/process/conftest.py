@@ -13,12 +13,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from copies import ORIGINAL, PROGRAMS
 
-from aegis_replication.client.client import Client, connect
+from aegis_replication._client.client import Client, connect
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, free_ports
 from aegis_replication.errors import OutcomeUnknown
-from aegis_replication.processes import LocalProcesses, NodeProcess, free_ports
 from aegis_replication.shard.catalog import Sharding
+from tests.process.copies import ORIGINAL, PROGRAMS
 
 HUNG_SECONDS = 60.0
 LAUNCH = [sys.executable, str(Path(__file__).with_name("launch_node.py"))]

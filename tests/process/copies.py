@@ -21,13 +21,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import launch_node
-
 import aegis_replication
+from tests.process import launch_node
 
 PAUSE_SECONDS = 0.01
 # The modules that a copy can run as `python -m` does.
-PROGRAMS = ("aegis_replication.cli.main", "aegis_replication.verify.faulty_node")
+PROGRAMS = ("aegis_replication.cli.main", "aegis_replication._tools.verify.faulty_node")
 
 
 class Copy:
@@ -80,7 +79,11 @@ class Original:
         with self._lock:
             if self._process is None:
                 self._process = subprocess.Popen(
-                    [sys.executable, __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+                    [sys.executable, "-m", __name__],
+                    cwd=Path(__file__).parents[2],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
                 )
             assert self._process.stdin is not None
             assert self._process.stdout is not None

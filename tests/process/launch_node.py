@@ -18,9 +18,9 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._server.node import Node
 from aegis_replication.cli.main import main
-from aegis_replication.consensus.replica_state import ReplicaState
-from aegis_replication.node import Node
 from aegis_replication.storage import directory, flush, flush_policy
 from aegis_replication.storage.files import Mode, RealFiles
 from aegis_replication.transport import accepted_peer, dialed_peer

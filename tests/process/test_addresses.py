@@ -4,13 +4,13 @@ import asyncio
 import time
 
 import pytest
-from waiting import start_all
 
-from aegis_replication.cli import endings
-from aegis_replication.client.client import connect
-from aegis_replication.processes import LocalProcesses, free_ports
+from aegis_replication._client.client import connect
+from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
+from aegis_replication.cli import exit_codes
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
+from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -56,7 +56,7 @@ def test_a_member_whose_disk_is_gone_begins_no_cluster_of_its_own(cluster):
     node.start()
 
     assert node.process is not None
-    assert node.process.wait(HUNG_SECONDS) == endings.USAGE
+    assert node.process.wait(HUNG_SECONDS) == exit_codes.USAGE
     assert "holds no data, and nothing says what this node is to be part of" in node.last_words()
     assert not node.directory.exists()
 
@@ -103,5 +103,5 @@ def test_a_founder_that_was_killed_before_its_first_entry_begins_nothing_alone(c
     node.start()
 
     assert node.process is not None
-    assert node.process.wait(HUNG_SECONDS) == endings.USAGE
+    assert node.process.wait(HUNG_SECONDS) == exit_codes.USAGE
     assert "holds no data, and nothing says what this node is to be part of" in node.last_words()

@@ -8,21 +8,21 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from copies import ORIGINAL
 
 from aegis_replication import PermissionDenied, Tls, Unauthenticated, connect
 from aegis_replication import open as open_database
-from aegis_replication.certificates import Authority
-from aegis_replication.cli import endings
-from aegis_replication.client.tokens import new_token
-from aegis_replication.processes import NodeProcess
+from aegis_replication._client.rpc.tokens import new_token
+from aegis_replication._tools.harness.processes import NodeProcess
+from aegis_replication.cli import exit_codes
+from aegis_replication.transport.certificates import Authority
+from tests.process.copies import ORIGINAL
 
 HUNG_SECONDS = 60.0
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 
-def aegis(node: NodeProcess, token: str, line: str, code: int = endings.OK) -> subprocess.CompletedProcess[str]:
+def aegis(node: NodeProcess, token: str, line: str, code: int = exit_codes.OK) -> subprocess.CompletedProcess[str]:
     given = {"AEGIS_ENDPOINTS": node.client_address, "AEGIS_TIMEOUT": str(HUNG_SECONDS), "AEGIS_TOKEN": token}
     ran = ORIGINAL.run(*line.split(), text=True, timeout=2 * HUNG_SECONDS, **given)
     assert ran.returncode == code, ran.stderr
@@ -52,9 +52,9 @@ def test_an_operator_defines_users_loses_the_token_and_gets_back_in(cluster_of, 
 
     aegis(node, token, "kv put o/1 tea")
     aegis(node, token, "status")
-    assert "lacks the role write on 'x'" in aegis(node, token, "kv put x 1", endings.NOT_ALLOWED).stderr
-    aegis(node, "", "kv get o/1", endings.NOT_ALLOWED)
-    aegis(node, "", "status", endings.NOT_ALLOWED)
+    assert "lacks the role write on 'x'" in aegis(node, token, "kv put x 1", exit_codes.NOT_ALLOWED).stderr
+    aegis(node, "", "kv get o/1", exit_codes.NOT_ALLOWED)
+    aegis(node, "", "status", exit_codes.NOT_ALLOWED)
     assert (page(node, "/v1/status")[0], page(node, "/livez")) == (401, (200, "{}\n"))
     assert 'aegis_auth_failures_total{reason="denied"}' in page(node, "/metrics", token)[1]
 
@@ -86,13 +86,13 @@ def test_a_node_joins_with_the_token_of_an_admin_and_enforces_the_rules(cluster_
         assert time.monotonic() < deadline, node.last_words()
         time.sleep(0.05)
 
-    aegis(node, "", "kv get k", endings.NOT_ALLOWED)
+    aegis(node, "", "kv get k", exit_codes.NOT_ALLOWED)
     aegis(node, root, "auth user add shop --role read --no-token")
     listed = [len(json.loads(aegis(node, root, f"auth {what} list -o json").stdout)) for what in ("role", "token")]
     assert listed == [2, 1]
     aegis(node, root, "auth role revoke shop read")
     aegis(node, root, "auth user remove shop")
-    aegis(node, root, "auth user remove root", endings.CONFLICT)
+    aegis(node, root, "auth user remove root", exit_codes.CONFLICT)
     aegis(node, root, "auth disable --yes")
     assert "no users" in aegis(cluster.nodes["n1"], "", "auth user list").stderr
 

@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 
-import launch_node
 import pytest
-from copies import ORIGINAL
-from variants import long
-from waiting import start_all, until
 
-from aegis_replication.cli import endings
+from aegis_replication._tools.demo import check
+from aegis_replication._tools.demo.records import unicode_records
+from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
-from aegis_replication.demo import check
-from aegis_replication.demo.records import unicode_records
-from aegis_replication.processes import LocalProcesses, free_ports
+from tests.process import launch_node
+from tests.process.copies import ORIGINAL
+from tests.support.variants import long
+from tests.support.waiting import start_all, until
 
 HUNG_SECONDS = 60.0
 
@@ -63,8 +63,8 @@ def test_a_value_is_read_at_any_node_and_of_any_age(aegis):
     nonsense = aegis("kv", "get", "anywhere", "--max-staleness", "0")
 
     assert (current.returncode, current.stdout) == (0, b"here\n")
-    assert (young.returncode, young.stdout) in ((0, b"here\n"), (endings.NOT_FOUND, b""))  # as of 5 s before
-    assert nonsense.returncode == endings.USAGE
+    assert (young.returncode, young.stdout) in ((0, b"here\n"), (exit_codes.NOT_FOUND, b""))  # as of 5 s before
+    assert nonsense.returncode == exit_codes.USAGE
     assert b"give seconds, 0.001 to 86,400" in nonsense.stderr
 
 
@@ -90,7 +90,7 @@ def test_without_shards_a_node_can_be_drained_and_there_is_no_map(aegis, cluster
 
     drained, unknown, mapped = aegis("node", "drain", follower), aegis("node", "drain", "n9"), aegis("shard", "map")
 
-    assert (drained.returncode, unknown.returncode, mapped.returncode) == (0, endings.NOT_FOUND, endings.USAGE)
+    assert (drained.returncode, unknown.returncode, mapped.returncode) == (0, exit_codes.NOT_FOUND, exit_codes.USAGE)
     assert b"this cluster has no shards" in mapped.stderr
 
 
@@ -131,7 +131,7 @@ def test_a_value_may_come_from_standard_input(aegis):
 def test_what_is_not_there_is_exit_code_4(aegis):
     for words in (("kv", "get", "absent"), ("kv", "del", "absent")):
         ran = aegis(*words)
-        assert (ran.returncode, ran.stdout) == (endings.NOT_FOUND, b"")
+        assert (ran.returncode, ran.stdout) == (exit_codes.NOT_FOUND, b"")
         assert ran.stderr == b"aegis: key 'absent' is not there\n"
 
 
@@ -139,18 +139,19 @@ def test_a_deleted_key_is_gone(aegis):
     aegis("kv", "put", "short-lived", "1")
 
     assert aegis("kv", "del", "short-lived").returncode == 0
-    assert aegis("kv", "get", "short-lived").returncode == endings.NOT_FOUND
+    assert aegis("kv", "get", "short-lived").returncode == exit_codes.NOT_FOUND
 
 
 def test_a_comparison_that_fails_is_exit_code_5_and_changes_nothing(aegis):
     created = json.loads(aegis("kv", "cas", "compared", "1", "--absent", "-o", "json").stdout)
 
-    assert aegis("kv", "cas", "compared", "2", "--absent").returncode == endings.CONFLICT
-    assert aegis("kv", "cas", "compared", "2", "--expect", "0").returncode == endings.CONFLICT
+    assert aegis("kv", "cas", "compared", "2", "--absent").returncode == exit_codes.CONFLICT
+    assert aegis("kv", "cas", "compared", "2", "--expect", "0").returncode == exit_codes.CONFLICT
     assert aegis("kv", "get", "compared").stdout == b"1\n"
     assert aegis("kv", "cas", "compared", "2", "--expect", "1").returncode == 0
     assert (
-        aegis("kv", "cas", "compared", "3", "--expect-version", str(created["version"])).returncode == endings.CONFLICT
+        aegis("kv", "cas", "compared", "3", "--expect-version", str(created["version"])).returncode
+        == exit_codes.CONFLICT
     )
     assert aegis("kv", "get", "compared").stdout == b"2\n"
 
@@ -162,7 +163,7 @@ def test_a_number_is_counted_up_and_down(aegis):
 
     ran = aegis("kv", "incr", "text")
 
-    assert ran.returncode == endings.ERROR
+    assert ran.returncode == exit_codes.ERROR
     assert ran.stderr.startswith(b"aegis: ")
     assert ran.stderr.count(b"\n") == 1
 
@@ -188,7 +189,7 @@ def test_too_large_a_key_or_value_is_a_usage_error_naming_the_limit(aegis, tmp_p
     (tmp_path / "large").write_bytes(bytes(2 * 1024 * 1024))
 
     for ran in (aegis("kv", "put", "large", "--file", str(tmp_path / "large")), aegis("kv", "put", "k" * 70_000, "v")):
-        assert ran.returncode == endings.USAGE, ran.stderr
+        assert ran.returncode == exit_codes.USAGE, ran.stderr
         assert b"limit" in ran.stderr
         assert ran.stderr.count(b"\n") == 1
 
@@ -196,7 +197,7 @@ def test_too_large_a_key_or_value_is_a_usage_error_naming_the_limit(aegis, tmp_p
 def test_a_missing_file_is_one_line(aegis):
     ran = aegis("kv", "put", "a", "--file", "no-such-file")
 
-    assert ran.returncode == endings.ERROR
+    assert ran.returncode == exit_codes.ERROR
     assert b"no-such-file" in ran.stderr
     assert ran.stderr.count(b"\n") == 1
 
@@ -210,16 +211,16 @@ def test_nobody_there_is_exit_code_3_for_a_request_and_7_for_status():
 
     asked, status = run_aegis("kv", "get", "a", **nobody), run_aegis("status", **nobody)
 
-    assert asked.returncode == endings.UNAVAILABLE
+    assert asked.returncode == exit_codes.UNAVAILABLE
     assert asked.stderr.count(b"\n") == 1
-    assert status.returncode == endings.UNHEALTHY
+    assert status.returncode == exit_codes.UNHEALTHY
     assert b"unreachable" in status.stdout
 
 
 def test_a_cluster_of_another_name_is_refused(aegis):
     ran = aegis("kv", "get", "hello", "--cluster", "other", "--timeout", "2")
 
-    assert ran.returncode in (endings.ERROR, endings.UNAVAILABLE)
+    assert ran.returncode in (exit_codes.ERROR, exit_codes.UNAVAILABLE)
     assert b"other" in ran.stderr
     assert ran.stderr.count(b"\n") == 1
 
@@ -247,7 +248,7 @@ def test_status_with_a_dead_node_is_exit_code_7_and_names_it(aegis, cluster):
         cluster.start()
         cluster.wait_caught_up()
 
-    assert ran.returncode == endings.UNHEALTHY
+    assert ran.returncode == exit_codes.UNHEALTHY
     assert b"unreachable" in ran.stdout
     assert cluster.nodes[follower].client_address.encode() in ran.stderr
 
@@ -266,7 +267,7 @@ def test_what_is_exported_can_be_imported(aegis, tmp_path):
     aegis("kv", "put", b"file/zz\xff", "last")
     first = aegis("export", str(tmp_path / "out.jsonl"), "--prefix", "file/")
     assert b"exported 3,001 keys" in first.stderr
-    assert aegis("export", str(tmp_path / "out.jsonl"), "--prefix", "file/").returncode == endings.USAGE
+    assert aegis("export", str(tmp_path / "out.jsonl"), "--prefix", "file/").returncode == exit_codes.USAGE
     assert aegis("import", str(tmp_path / "out.jsonl")).returncode == 0
     piped = aegis("export", "--prefix", "file/").stdout
     assert piped == (tmp_path / "out.jsonl").read_bytes()
@@ -294,7 +295,7 @@ def test_an_import_stops_at_a_bad_line_and_says_where_to_go_on(aegis, tmp_path):
 
     ran = aegis("import", str(tmp_path / "bad.jsonl"), "--in-flight", "1")
 
-    assert ran.returncode == endings.ERROR
+    assert ran.returncode == exit_codes.ERROR
     assert f"{tmp_path}/bad.jsonl:3: not JSON".encode() in ran.stderr
     assert b"--from-line 3" in ran.stderr
     assert aegis("kv", "get", "bad/2").returncode == 0
@@ -336,7 +337,7 @@ def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
 def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
     """With some of the records; `make demo` loads them all."""
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 10_000))
-    monkeypatch.setattr("aegis_replication.demo.cluster._choose_ports", lambda nodes: free_ports(2 * nodes))
+    monkeypatch.setattr("aegis_replication._tools.demo.cluster._choose_ports", lambda nodes: free_ports(2 * nodes))
 
     code = main(("demo", "--check", "-o", "json", "--data", str(tmp_path / "data")))
 
@@ -356,7 +357,7 @@ def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
 def test_the_proof_wants_an_empty_directory(tmp_path):
     (tmp_path / "something").touch()
 
-    assert run_aegis("demo", "--check", "--data", str(tmp_path)).returncode == endings.USAGE
+    assert run_aegis("demo", "--check", "--data", str(tmp_path)).returncode == exit_codes.USAGE
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, *long(signal.SIGTERM)])
@@ -374,7 +375,7 @@ def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
         lines.wait_for("interrupted")
         lines.reader.join(HUNG_SECONDS)
 
-    assert code == endings.INTERRUPTED
+    assert code == exit_codes.INTERRUPTED
     assert not [process for process in Path("/proc").glob("[0-9]*") if str(tmp_path) in command_line(process)]
 
 
@@ -429,7 +430,7 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
         reach = {"AEGIS_ENDPOINTS": ",".join(node["clients"] for node in nodes), "AEGIS_TIMEOUT": str(HUNG_SECONDS)}
         leader = next(node["node"] for node in nodes if node["role"] == "leader")
 
-        assert none.returncode == endings.UNAVAILABLE
+        assert none.returncode == exit_codes.UNAVAILABLE
         until("all nodes are well", lambda: run_aegis("status", **reach).returncode == 0)
         if nodes[0]["http"]:  # there is one where the extra is installed
             with urllib.request.urlopen(f"http://{nodes[0]['http']}/livez", timeout=HUNG_SECONDS) as page:
@@ -438,15 +439,15 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
         assert run_aegis("demo", "kill", leader, **own).returncode == 0
         assert "0 acked writes lost" in lines.wait_for("elected leader term")
         assert run_aegis("kv", "get", "hello", **reach).stdout == b"world\n"
-        assert run_aegis("demo", "kill", leader, **own).returncode == endings.ERROR
-        assert run_aegis("demo", "kill", "n9", **own).returncode == endings.ERROR
+        assert run_aegis("demo", "kill", leader, **own).returncode == exit_codes.ERROR
+        assert run_aegis("demo", "kill", "n9", **own).returncode == exit_codes.ERROR
         started = run_aegis("demo", "start", leader, **own)
         assert started.returncode == 0, started.stderr
         assert f"started {leader}: it answers".encode() in started.stderr
         assert b" and follows n" in started.stderr or lines.wait_for(f"{leader} elected leader")
         until("all nodes are well again", lambda: run_aegis("status", **reach).returncode == 0)
         second = run_aegis("demo", **own)
-        assert second.returncode == endings.USAGE
+        assert second.returncode == exit_codes.USAGE
         assert str(demo.pid).encode() in second.stderr
     finally:
         demo.send_signal(signal.SIGINT)
@@ -456,4 +457,4 @@ def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
 
     assert code == 0
     assert not list(tmp_path.glob("aegis-demo-*"))
-    assert run_aegis("status", **{**reach, "AEGIS_TIMEOUT": "1"}).returncode == endings.UNHEALTHY
+    assert run_aegis("status", **{**reach, "AEGIS_TIMEOUT": "1"}).returncode == exit_codes.UNHEALTHY

@@ -6,16 +6,16 @@ import time
 from pathlib import Path
 
 import pytest
-from copies import ORIGINAL
-from variants import long
-from waiting import start_all
 
-from aegis_replication.client.client import connect
-from aegis_replication.demo.copies import compare_copies
+from aegis_replication._client.client import connect
+from aegis_replication._tools.demo.copies import compare_copies
 from aegis_replication.errors import AegisError
 from aegis_replication.log import FRAME_HEADER_BYTES
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 from aegis_replication.storage.records import HEADER_BYTES
+from tests.process.copies import ORIGINAL
+from tests.support.variants import long
+from tests.support.waiting import start_all
 
 HUNG_SECONDS = 60.0
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server.node import Node
+from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.errors import ConfigError, Refused
-from aegis_replication.node import Node
-from aegis_replication.processes import free_ports
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from waiting import start_all
 
-from aegis_replication.client.client import connect
+from aegis_replication._client.client import connect
 from aegis_replication.errors import OutcomeUnknown
+from tests.support.waiting import start_all
 
 HUNG_SECONDS = 120.0
 MEBIBYTE = 1024 * 1024

@@ -4,10 +4,10 @@ import subprocess
 import sys
 
 import pytest
-from free_ports import addresses
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from tests.support.free_ports import addresses
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a fork that is safe with threads")
 

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from variants import long
-from waiting import start_all
 
-from aegis_replication.client.client import connect
+from aegis_replication._client.client import connect
 from aegis_replication.errors import DiskFull, OutcomeUnknown
+from tests.support.variants import long
+from tests.support.waiting import start_all
 
 HUNG_SECONDS = 60.0
 

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from copies import ORIGINAL
 
-from aegis_replication.client.client import connect
-from aegis_replication.processes import free_ports
+from aegis_replication._client.client import connect
+from aegis_replication._tools.harness.processes import free_ports
+from tests.process.copies import ORIGINAL
 
 HUNG_SECONDS = 60.0
 

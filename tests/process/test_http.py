@@ -12,14 +12,14 @@ import urllib.request
 from typing import Any
 
 import pytest
-from free_ports import NOBODY
-from variants import long
-from waiting import group_of, start_all, until
 
+from aegis_replication._tools.harness.processes import NodeProcess
 from aegis_replication.cli import status as status_word
 from aegis_replication.cli.options import Format
 from aegis_replication.cli.target import Target
-from aegis_replication.processes import NodeProcess
+from tests.support.free_ports import NOBODY
+from tests.support.variants import long
+from tests.support.waiting import group_of, start_all, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -4,9 +4,9 @@ import asyncio
 from random import Random
 
 import pytest
-from waiting import start_all
 
-from aegis_replication.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_copies
+from tests.support.waiting import start_all
 
 ROUNDS = 12  # `make soak` plays fifty
 SEED = 20261124

@@ -8,16 +8,17 @@ import sys
 import pytest
 
 from aegis_replication import sync
+from aegis_replication._tools.verify.plan import Fault
+from aegis_replication._tools.verify.run import VerifyPlan, verify
 from aegis_replication.cli.main import main
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.verify.plan import Fault
-from aegis_replication.verify.run import VerifyPlan, verify
 
 # Dies instead of sending its Commit. Its patience is the longest, so that the lock outlasts a slow machine.
 DYING_CLIENT = """
 import functools, os, signal, sys
 from aegis_replication import sync
-from aegis_replication.client import commits, writer
+from aegis_replication._client.transactions import commits
+from aegis_replication._client.rpc import writer
 commits.Coordinator = functools.partial(commits.Coordinator, patience_ms=16_000)
 writer.Reservation.write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 sync.connect(sys.argv[1], timeout=60).batch().delete_prefix("account/").commit()

@@ -9,9 +9,9 @@ import sys
 from collections import Counter
 
 import pytest
-from waiting import start_all
 
-from aegis_replication.client.client import connect
+from aegis_replication._client.client import connect
+from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -8,19 +8,19 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
-from copies import ORIGINAL
-from free_ports import NOBODY
-from launch_node import CALM_MS
-from waiting import group_of, until
 
-from aegis_replication.assembly import open_storage
-from aegis_replication.cli import endings
-from aegis_replication.client.client import connect
-from aegis_replication.demo.copies import compare_copies
+from aegis_replication._client.client import connect
+from aegis_replication._server.assembly import open_storage
+from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.cli import exit_codes
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
-from aegis_replication.processes import LocalProcesses
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
+from tests.process.copies import ORIGINAL
+from tests.process.launch_node import CALM_MS
+from tests.support.free_ports import NOBODY
+from tests.support.waiting import group_of, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -302,11 +302,11 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
         until("all are level", lambda: all(row["is_level"] for row in listed(cluster)))
         for _ in range(2):
             code, _, talk = aegis(*words)
-            assert (code, talk.count("bug of ours")) == (endings.OK, 0), (words, talk)
+            assert (code, talk.count("bug of ours")) == (exit_codes.OK, 0), (words, talk)
 
     code, out, _ = aegis("node", "list", "-o", "json")
     answer = json.loads(out)
-    assert code == endings.OK
+    assert code == exit_codes.OK
     assert (answer["leader"], sorted(row["node"] for row in answer["members"])) == ("n4", ["n1", "n2", "n4"])
     assert set(answer["members"][0]) == {
         "node", "role", "is_leader", "match_index", "lag_entries", "is_level", "silent_ms", "replaces", "priority",
@@ -324,7 +324,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     _, _, listed = aegis("node", "list")
 
     why = "gives it no connection: n4 knows formats up to 1, this group writes format 3: start n4 with"
-    assert code == endings.ERROR
+    assert code == exit_codes.ERROR
     assert why in talk
     assert why.replace("gives it", "gives n4") in listed
 
@@ -334,22 +334,22 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     leader = cluster.wait_leader()
     others = [name for name in sorted(cluster.nodes) if name != leader]
 
-    assert aegis("node", "promote", "n9")[0] == endings.NOT_FOUND
-    assert aegis("node", "add", "n9")[0] == endings.USAGE
-    assert aegis("node", "add", "n9=nowhere")[0] == endings.USAGE
-    assert aegis("cluster", "transfer-leader", "n9")[0] == endings.NOT_FOUND
+    assert aegis("node", "promote", "n9")[0] == exit_codes.NOT_FOUND
+    assert aegis("node", "add", "n9")[0] == exit_codes.USAGE
+    assert aegis("node", "add", "n9=nowhere")[0] == exit_codes.USAGE
+    assert aegis("cluster", "transfer-leader", "n9")[0] == exit_codes.NOT_FOUND
     cluster.nodes[others[0]].kill()
     until("it is missed", lambda: any((row["silent_ms"] or 0) > CALM_MS + 150 for row in listed(cluster)))
     code, _, talk = aegis("node", "remove", others[1])
-    assert code == endings.CONFLICT
+    assert code == exit_codes.CONFLICT
     assert f"{others[0]} gave no sign of life lately" in talk
     code, _, talk = aegis("node", "add", f"n9={NOBODY}", timeout="5")
-    assert code == endings.OUTCOME_UNKNOWN
+    assert code == exit_codes.OUTCOME_UNKNOWN
     assert "n9 was added, but" in talk
     code, _, talk = aegis("node", "promote", "n9")
-    assert code == endings.CONFLICT
+    assert code == exit_codes.CONFLICT
     assert "isn't level yet" in talk
-    assert aegis("node", "remove", "n9")[0] == endings.OK
+    assert aegis("node", "remove", "n9")[0] == exit_codes.OK
 
 
 async def test_the_client_raises_what_the_leader_refused(cluster_of):

@@ -6,10 +6,10 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from waiting import group_of, start_all, until
 
-from aegis_replication.client.client import connect
-from aegis_replication.observability.metrics import METRICS
+from aegis_replication._client.client import connect
+from aegis_replication._server.observability.metrics import METRICS
+from tests.support.waiting import group_of, start_all, until
 
 pytest.importorskip("prometheus_client", reason="the extra http is not installed")
 

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from aegis_replication.cli import endings
+from aegis_replication._tools.verify.plan import Fault
+from aegis_replication._tools.verify.run import VerifyPlan, verify
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
-from aegis_replication.verify.plan import Fault
-from aegis_replication.verify.run import VerifyPlan, verify
 
 
 def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_of, capfd, tmp_path):
-    def crdt(*words: str, code: int = endings.OK) -> str:
+    def crdt(*words: str, code: int = exit_codes.OK) -> str:
         ended = main(["crdt", *words, "--endpoints", cluster.endpoints, "--timeout", "60"])
         out, err = capfd.readouterr()
         assert ended == code, err
@@ -30,8 +30,8 @@ def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_
     ):
         crdt(*words.split())
     for words in ("add visits tea", "inc cart --type PNCounter", "set prices 4", "set open maybe", "add cart { --json"):
-        crdt(*words.split(), code=endings.USAGE)
-    crdt("get", "nothing", code=endings.NOT_FOUND)
+        crdt(*words.split(), code=exit_codes.USAGE)
+    crdt("get", "nothing", code=exit_codes.NOT_FOUND)
 
     cluster.nodes["n3"].kill()
     cluster.start()
@@ -43,11 +43,11 @@ def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_
     assert {row["value"] for row in json.loads(crdt("show", "visits", "-o", "json")) if not row["error"]} == {3}
 
     backup = str(tmp_path / "backup")
-    assert main(["backup", backup, "--endpoints", cluster.endpoints, "--timeout", "60"]) == endings.OK
+    assert main(["backup", backup, "--endpoints", cluster.endpoints, "--timeout", "60"]) == exit_codes.OK
     assert f"aegis crdt export {backup}.objects" in capfd.readouterr().err
     for command in ("export", "import"):
         assert json.loads(crdt(command, f"{backup}.objects", "-o", "json"))["objects"] == 5
-        crdt(command, backup, code=endings.USAGE)
+        crdt(command, backup, code=exit_codes.USAGE)
 
 
 @pytest.mark.long

@@ -7,11 +7,11 @@ import time
 from bisect import bisect_left
 
 import pytest
-from variants import long
-from waiting import start_all, until
 
-from aegis_replication.client.client import Client, connect
+from aegis_replication._client.client import Client, connect
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
+from tests.support.variants import long
+from tests.support.waiting import start_all, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

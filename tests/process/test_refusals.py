@@ -7,15 +7,15 @@ import sys
 from random import Random
 
 import pytest
-from copies import ORIGINAL
-from free_ports import NOBODY
-from waiting import start_all
 
+from aegis_replication._tools.harness.processes import Connection, LocalProcesses, ask_status
 from aegis_replication.errors import Refused
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.processes import Connection, LocalProcesses, ask_status
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.snapshots import FileSnapshots
+from tests.process.copies import ORIGINAL
+from tests.support.free_ports import NOBODY
+from tests.support.waiting import start_all
 
 HUNG_SECONDS = 60.0
 PORTS = ("--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")

@@ -8,19 +8,19 @@ from itertools import islice
 import pytest
 
 from aegis_replication import connect
-from aegis_replication.cli import endings
+from aegis_replication._tools.demo import check
+from aegis_replication._tools.demo.progress import PlainProgress
+from aegis_replication._tools.demo.records import unicode_records
+from aegis_replication._tools.demo.shard_check import NodeChanges
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
-from aegis_replication.demo import check
-from aegis_replication.demo.progress import PlainProgress
-from aegis_replication.demo.records import unicode_records
-from aegis_replication.demo.shard_check import NodeChanges
 from aegis_replication.shard.catalog import Sharding
 
 HUNG_SECONDS = 60.0
 
 
 def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, capfd):
-    def aegis(*words: str, code: int = endings.OK) -> str:
+    def aegis(*words: str, code: int = exit_codes.OK) -> str:
         ended = main([*words, "--endpoints", cluster.endpoints, "--timeout", str(HUNG_SECONDS)])
         out, err = capfd.readouterr()
         assert ended == code, err
@@ -32,14 +32,14 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
     (tmp_path / "keys.jsonl").write_text("\n".join(map(json.dumps, lines)))
     aegis("import", str(tmp_path / "keys.jsonl"))
     aegis("backup", str(tmp_path / "backup"))
-    aegis("node", "decommission", "n1", code=endings.CONFLICT)
+    aegis("node", "decommission", "n1", code=exit_codes.CONFLICT)
 
     cluster.add("n4").start()
     cluster.wait_at_rest()
     joined = json.loads(aegis("shard", "map", "-o", "json"))
     cluster.nodes["n2"].kill()
     deadline = time.monotonic() + HUNG_SECONDS
-    while "too few copies, 2 of 3" not in aegis("status", "-o", "json", code=endings.UNHEALTHY):
+    while "too few copies, 2 of 3" not in aegis("status", "-o", "json", code=exit_codes.UNHEALTHY):
         assert time.monotonic() < deadline, "hung: status names no shard"
         time.sleep(0.3)
     cluster.nodes["n2"].start()
@@ -72,7 +72,7 @@ def test_keys_go_from_one_group_into_shards_and_through_a_backup_onto_other_node
         where = ["--endpoints", at.endpoints, "--timeout", str(HUNG_SECONDS)] if at else []
         ended = main([*map(str, words), *where])
         out, err = capfd.readouterr()
-        assert ended == endings.OK, err
+        assert ended == exit_codes.OK, err
         return out
 
     async def put_and_scan(cluster, new):
@@ -112,13 +112,13 @@ def test_benchmarks_run_on_shards(tmp_path, capfd, words, figure):
     ended = main(["bench", *words.split(), "--data", str(tmp_path), "-o", "json"])
 
     out, err = capfd.readouterr()
-    assert ended == endings.OK, err
+    assert ended == exit_codes.OK, err
     assert json.loads(out)[figure] >= 0
 
 
 @pytest.mark.long
 def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
-    def aegis(*words: str, code: int = endings.OK) -> str:
+    def aegis(*words: str, code: int = exit_codes.OK) -> str:
         ended = main([*words, "--endpoints", cluster.endpoints, "--timeout", str(HUNG_SECONDS)])
         out, err = capfd.readouterr()
         assert ended == code, err
@@ -131,8 +131,8 @@ def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
 
     aegis("shard", "split", "2", "--at", "m")
     aegis("shard", "split", "2")
-    assert "outside the range" in aegis("shard", "split", "2", "--at", "x", code=endings.USAGE)
-    assert "no middle" in aegis("shard", "split", "3", code=endings.CONFLICT)
+    assert "outside the range" in aegis("shard", "split", "2", "--at", "x", code=exit_codes.USAGE)
+    assert "no middle" in aegis("shard", "split", "3", code=exit_codes.CONFLICT)
     aegis("shard", "policy", "--split-bytes", "1MiB")
     cluster.kill_all()
     cluster.start()

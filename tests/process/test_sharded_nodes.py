@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from free_ports import addresses
 
 import aegis_replication as aegis
-from aegis_replication.assembly import make_node
+from aegis_replication._core.protocol.management import SetNodeState
+from aegis_replication._server.assembly import make_node
+from aegis_replication._server.node.metrics import node_figures
+from aegis_replication._server.observability.metrics import METRICS
+from aegis_replication._server.observability.rows import own_summary
 from aegis_replication.events import LeaderChanged, SnapshotMade
-from aegis_replication.management import SetNodeState
-from aegis_replication.node.figures import node_figures
-from aegis_replication.observability.metrics import METRICS
-from aegis_replication.observability.rows import own_summary
+from tests.support.free_ports import addresses
 
 HUNG_SECONDS = 60.0
 

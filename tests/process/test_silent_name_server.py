@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from free_ports import NOBODY
 
-from aegis_replication.cli import endings
-from aegis_replication.processes import free_ports
+from aegis_replication._tools.harness.processes import free_ports
+from aegis_replication.cli import exit_codes
+from tests.support.free_ports import NOBODY
 
 HUNG_SECONDS = 60.0
 
@@ -28,7 +28,7 @@ raise SystemExit(main())
 
 
 @pytest.mark.parametrize(
-    ("words", "code"), [(["kv", "put", "key", "value"], endings.UNAVAILABLE), (["status"], endings.UNHEALTHY)]
+    ("words", "code"), [(["kv", "put", "key", "value"], exit_codes.UNAVAILABLE), (["status"], exit_codes.UNHEALTHY)]
 )
 def test_a_command_ends_when_its_time_is_over(words: list[str], code: int) -> None:
     words = [*words, "--endpoints", "n1.silent:7480", "--timeout", "1.2"]
@@ -51,7 +51,7 @@ def test_a_node_that_looks_for_its_peers_ends_when_it_is_told_to(loop: str, tmp_
 
         node.send_signal(signal.SIGTERM)
 
-        assert node.wait(HUNG_SECONDS) == endings.OK
+        assert node.wait(HUNG_SECONDS) == exit_codes.OK
 
 
 def test_a_node_ends_while_the_name_of_its_own_address_is_looked_up(tmp_path: Path) -> None:
@@ -63,5 +63,5 @@ def test_a_node_ends_while_the_name_of_its_own_address_is_looked_up(tmp_path: Pa
 
         node.send_signal(signal.SIGTERM)
 
-        assert node.wait(HUNG_SECONDS) == endings.OK
+        assert node.wait(HUNG_SECONDS) == exit_codes.OK
         assert "stopped before it was ready" in node.stderr.read()

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from variants import long
-from waiting import start_all
 
-from aegis_replication import wire
-from aegis_replication.processes import Connection
+from aegis_replication._core.protocol import wire
+from aegis_replication._tools.harness.processes import Connection
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
+from tests.support.variants import long
+from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication import connect
-from aegis_replication.processes import free_ports
+from aegis_replication._tools.harness.processes import free_ports
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "three_nodes.py"
 HUNG_SECONDS = 60.0

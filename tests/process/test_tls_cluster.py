@@ -14,18 +14,19 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from certificate_sets import Certificates, external
 
-from aegis_replication import Cluster, Tls, connect, sync, wire
-from aegis_replication.bench.crowd import crowd
+from aegis_replication import Cluster, Tls, connect, sync
+from aegis_replication._core.consensus.messages import AppendEntries
+from aegis_replication._core.protocol import wire
+from aegis_replication._tools.bench.crowd import crowd
+from aegis_replication._tools.harness.processes import Connection, free_ports, local_sharding
 from aegis_replication.cli.main import main
-from aegis_replication.consensus.messages import AppendEntries
 from aegis_replication.errors import PermissionDenied, Refused, Unauthenticated
 from aegis_replication.log import EntryId
-from aegis_replication.processes import Connection, free_ports, local_sharding
 from aegis_replication.state_machine import commands
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.tls import Credentials
+from tests.support.certificate_sets import Certificates, external
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -4,12 +4,12 @@ import asyncio
 import time
 
 import pytest
-from waiting import start_all
 
-from aegis_replication.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
-from aegis_replication.processes import LocalProcesses, NodeProcess, ask_status
+from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

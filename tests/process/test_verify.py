@@ -4,12 +4,12 @@ import json
 import math
 
 import pytest
-import steady_time
 
-from aegis_replication.bench.failover import FailoverBench, run_failover
+from aegis_replication._tools.bench.failover import FailoverBench, run_failover
+from aegis_replication._tools.verify.plan import Fault
+from aegis_replication._tools.verify.run import VerifyPlan, verify
 from aegis_replication.cli.main import main
-from aegis_replication.verify.plan import Fault
-from aegis_replication.verify.run import VerifyPlan, verify
+from tests.support import steady_time
 
 SEED = 20270117
 
@@ -97,7 +97,7 @@ async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
 async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path, monkeypatch):
-    monkeypatch.setattr("aegis_replication.verify.nemesis._ASK_SECONDS", 60.0)  # or a slow leader is missed
+    monkeypatch.setattr("aegis_replication._tools.verify.nemesis._ASK_SECONDS", 60.0)  # or a slow leader is missed
     plan = VerifyPlan(seconds=6.0, faults=("stalled-disk",), seed=SEED, keys=3)
 
     report, _ = await verify(

@@ -9,13 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from raft_cluster import Cluster
-from raft_replicas import (
-    terms_of,
-)
 
-from aegis_replication.consensus.changes import AddLearner, Demote, Promote, Remove, Replace
-from aegis_replication.consensus.messages import (
+from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove, Replace
+from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
     InstallSnapshot,
@@ -25,9 +21,13 @@ from aegis_replication.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication.consensus.output import Output
+from aegis_replication._core.consensus.output import Output
 from aegis_replication.errors import AegisError
 from aegis_replication.log import Entry, EntryId, LogWrite
+from tests.support.raft_cluster import Cluster
+from tests.support.raft_replicas import (
+    terms_of,
+)
 
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("*.txt"))

@@ -3,9 +3,9 @@
 from itertools import product
 
 import pytest
-from raft_cluster import Cluster
 
-from aegis_replication.consensus.changes import AddLearner, Promote
+from aegis_replication._core.consensus.changes import AddLearner, Promote
+from tests.support.raft_cluster import Cluster
 
 ELECTIONS = 300  # more than ten thousand in 5,000 simulated seeds
 

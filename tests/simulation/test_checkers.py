@@ -7,7 +7,7 @@ from zlib import crc32
 import pytest
 from msgspec.structs import replace
 
-from aegis_replication.consensus.messages import (
+from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
     EntryFound,
@@ -15,7 +15,7 @@ from aegis_replication.consensus.messages import (
     SnapshotReply,
     VoteReply,
 )
-from aegis_replication.engine.effects import RoleChanged
+from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import (
     NOTHING,
@@ -29,11 +29,11 @@ from aegis_replication.log import (
     make_entry,
 )
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
+from aegis_replication.simulation.checkers.backpressure import PressureChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 from aegis_replication.simulation.checkers.linearizability import FOREVER, Operation
 from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
-from aegis_replication.simulation.checkers.pressure import PressureChecker
 from aegis_replication.simulation.checkers.witness import check_in_order
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.key_value import KeyValueMachine

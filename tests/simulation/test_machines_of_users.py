@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from variants import long
 
 from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.simulation import run, run_many
 from aegis_replication.simulation.subject import draw_call, find_subject
+from tests.support.variants import long
 
 MACHINES = Path(__file__).with_name("machines_of_users.py")
 

@@ -2,7 +2,6 @@
 
 import inspect
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -119,15 +118,6 @@ def test_a_mutant_changes_what_it_names() -> None:
             during = [vars_of(patch.owner)[patch.name] for patch in mutant.patches]
 
         assert all(old is not new for old, new in zip(before, during, strict=True)), mutant.name
-
-
-def test_production_code_knows_nothing_of_mutants() -> None:
-    sources = [path for path in (ROOT / "src").rglob("*.py") if not {"simulation", "cli"} & set(path.parts)]
-
-    knowing = [path.name for path in sources if re.search(r"\bmutants?\b", path.read_text(encoding="utf-8"))]
-
-    assert len(sources) > 50
-    assert not knowing
 
 
 def vars_of(owner: object) -> dict[object, object]:

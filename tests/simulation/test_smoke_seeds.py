@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from variants import long
 
 from aegis_replication.simulation import Cluster, Report, run
 from aegis_replication.simulation.run import COUNTED, combine
+from tests.support.variants import long
 
 # One process plays them all in one test: the guard against hangs is not to strike on a busy machine.
 pytestmark = pytest.mark.timeout(3000)

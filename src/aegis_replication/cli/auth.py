@@ -6,14 +6,14 @@ from typing import Annotated, Any, TypeVar
 
 from cyclopts import App, Parameter
 
-from aegis_replication.access import Level, Role, digest_of, token_id
+from aegis_replication._client.client import Client
+from aegis_replication._client.rpc.tokens import new_token
+from aegis_replication._core.auth.rules import Level, Role, digest_of, token_id
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say, shown, text_or_base64
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
-from aegis_replication.client.tokens import new_token
 from aegis_replication.errors import OutcomeUnknown
 
 _Result = TypeVar("_Result")

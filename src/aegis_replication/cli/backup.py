@@ -8,16 +8,16 @@ from typing import Annotated
 import msgspec
 from cyclopts import App, Parameter
 
+from aegis_replication._client.admin.backup import BACKUP_SECONDS
+from aegis_replication._server.offline.restoring import restore as restore_backup
+from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
 from aegis_replication.cli.progress import follow, progress
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.backup import BACKUP_SECONDS
-from aegis_replication.demo.progress import Progress
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.offline.restoring import restore as restore_backup
 from aegis_replication.storage.backup_file import BackupHead
 
 backup_app = App(

@@ -6,14 +6,14 @@ from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from aegis_replication.bench.failover import FailoverBench, run_failover
-from aegis_replication.bench.kv import KvBench, run_kv
-from aegis_replication.bench.shards import run_shards
-from aegis_replication.cli import endings
+from aegis_replication._client.rpc.tokens import Login, find_token
+from aegis_replication._tools.bench.failover import FailoverBench, run_failover
+from aegis_replication._tools.bench.kv import KvBench, run_kv
+from aegis_replication._tools.bench.shards import run_shards
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
-from aegis_replication.client.tokens import Login, find_token
 from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -184,8 +184,8 @@ def kv(
         say("aegis: generator-bound: the load generator used more than 80 % of a core; the nodes could do more")
     if figures["errors"]:
         say(f"aegis: {figures['errors']} requests failed, the first with: {figures['first_error']}")
-        return endings.ERROR
-    return endings.OK
+        return exit_codes.ERROR
+    return exit_codes.OK
 
 
 @app.command(
@@ -253,7 +253,7 @@ def failover(
         figures = run(run_failover(bench, Path(directory), say), "auto")
     columns = [name for name in figures if name != "runs"] if format.output == "table" else []
     print_record(figures, format.output, columns=columns)
-    return endings.OK
+    return exit_codes.OK
 
 
 @app.command(
@@ -299,4 +299,4 @@ def shards(
     )
     figures = run_shards(bench, say, is_idle=idle)
     print_record(figures, format.output)
-    return endings.ERROR if figures.get("errors") else endings.OK
+    return exit_codes.ERROR if figures.get("errors") else exit_codes.OK

@@ -28,7 +28,7 @@ Renew = Annotated[bool, Parameter(negative=(), help="Replace a certificate and k
 @app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
 def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
     """Make the authority of one cluster: ca.crt, which nodes and clients trust, and ca.key, which signs."""
-    from aegis_replication.certificates import Authority
+    from aegis_replication.transport.certificates import Authority
 
     made = Authority.create(directory, days=days).own
     _print([made.row()], format)
@@ -82,7 +82,7 @@ def _issue(
     hosts: Sequence[str] = (),
 ) -> list[dict[str, Any]]:
     """Issue a certificate for each name, and return their rows. If one of the names is refused, nothing is written."""
-    from aegis_replication.certificates import Authority
+    from aegis_replication.transport.certificates import Authority
 
     if not names:
         raise InvalidArgument(f"no name is given: say `aegis cert {role} NAME`")

@@ -4,11 +4,11 @@ from typing import Literal
 
 from cyclopts import App
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.ids import NodeId
 
 app = App(
     name="cluster",

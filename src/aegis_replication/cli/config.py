@@ -9,11 +9,11 @@ from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
-from aegis_replication.assembly import bootstrap_refusal, preflight
+from aegis_replication._client.rpc.tokens import read_token
+from aegis_replication._server.assembly import bootstrap_refusal, preflight
 from aegis_replication.cli.loops import loop_factory
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_bytes, print_json, print_rows, say
-from aegis_replication.client.tokens import read_token
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config, with_stored_names

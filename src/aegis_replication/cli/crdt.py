@@ -9,18 +9,18 @@ from typing import Annotated, Any
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication.cli import endings
+from aegis_replication._client.client import Client
+from aegis_replication._core.objects.export import MAGIC, count_objects, decode_export
+from aegis_replication._core.objects.methods import CHANGES
+from aegis_replication._core.objects.requests import Level, check_name
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
-from aegis_replication.objects.export import MAGIC, count_objects, decode_export
-from aegis_replication.objects.methods import CHANGES
-from aegis_replication.objects.requests import Level, check_name
 
 app = App(
     name="crdt",
@@ -305,9 +305,9 @@ async def _type_of(db: Client, name: str, choice: Choice, new_type: str = "") ->
     return kinds[0] if kinds else new_type
 
 
-def _not_found(name: str) -> endings.NotFound:
+def _not_found(name: str) -> exit_codes.NotFound:
     """Return the error for a name without an object."""
-    return endings.NotFound(f"there is no object {name!r}: `aegis crdt show` lists them")
+    return exit_codes.NotFound(f"there is no object {name!r}: `aegis crdt show` lists them")
 
 
 def _parsed(text: str, is_json: bool) -> Any:

@@ -12,19 +12,19 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication import __version__
-from aegis_replication.cli import endings
+from aegis_replication._tools.demo.check import Proof, prove
+from aegis_replication._tools.demo.cluster import can_serve_http, demo_cluster, is_empty
+from aegis_replication._tools.demo.control import ask_running
+from aegis_replication._tools.demo.playground import Playground
+from aegis_replication._tools.demo.shard_check import NodeChanges, ShardFigures
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_record, print_rows, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import DEFAULT_ENDPOINTS
-from aegis_replication.demo.check import Proof, prove
-from aegis_replication.demo.cluster import can_serve_http, demo_cluster, is_empty
-from aegis_replication.demo.control import ask_running
-from aegis_replication.demo.playground import Playground
-from aegis_replication.demo.shard_check import NodeChanges, ShardFigures
 from aegis_replication.errors import ConfigError
-from aegis_replication.processes import LocalProcesses
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.kinds import with_scheme
 
@@ -132,13 +132,13 @@ def demo(
             with progress() as shown:
                 proof = run(prove(cluster, shown, changes), "auto")
             _print_proof(proof, format.output)
-            return endings.OK if proof.holds else endings.ERROR
+            return exit_codes.OK if proof.holds else exit_codes.ERROR
         playground = Playground(
             cluster, say, lambda leader, term, seconds: _print_ready(cluster, format.output, leader, term, seconds)
         )
         run(playground.run(), "auto")
         say("stopped" + ("" if data is None else f"; the nodes' directories are kept in {directory}"))
-    return endings.OK
+    return exit_codes.OK
 
 
 @app.command(help_epilogue=examples("aegis demo kill n1"))

@@ -7,7 +7,8 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from cyclopts import App, Parameter
 
-from aegis_replication.cli import endings
+from aegis_replication._client.client import Client
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import (
@@ -22,7 +23,6 @@ from aegis_replication.cli.output import (
 )
 from aegis_replication.cli.streams import open_input, read_up_to
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
 from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
@@ -124,7 +124,7 @@ def get(
         print_bytes(item.value)
     else:
         print_record(_line(os.fsencode(key), item.value, item.version), format.output)
-    return endings.OK
+    return exit_codes.OK
 
 
 @app.command(name="del", help_epilogue=examples("aegis kv del hello", "aegis kv del --prefix session/"))
@@ -157,7 +157,7 @@ def delete(
     if not version:
         return _not_there(key)
     _print_done({"key": key, "removed_version": version}, format)
-    return endings.OK
+    return exit_codes.OK
 
 
 @app.command(
@@ -217,9 +217,9 @@ def cas(
     if not swap.succeeded:
         state = f"its version is {swap.version}" if swap.version else "it isn't there"
         say(f"aegis: key {key!r} is not as expected ({state}); nothing was changed")
-        return endings.CONFLICT
+        return exit_codes.CONFLICT
     _print_done({"key": key, "version": swap.version}, format)
-    return endings.OK
+    return exit_codes.OK
 
 
 @app.command(help_epilogue=examples("aegis kv incr visits", "aegis kv incr stock --by -3"))
@@ -316,14 +316,14 @@ def _delete_prefix(prefix: str, consistency: WriteLevel, target: Target, format:
         raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
     count = _with_client(target, lambda db: db.delete_range(prefix=os.fsencode(prefix), consistency=consistency))
     if not count:
-        raise endings.NotFound(f"no key begins with {prefix!r}")
+        raise exit_codes.NotFound(f"no key begins with {prefix!r}")
     done = f"removed {count:,} key{'' if count == 1 else 's'}"
     if format.output == "table":
         say(f"aegis: {done}")
     else:
         with report(done):
             print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, format.output)
-    return endings.OK
+    return exit_codes.OK
 
 
 async def _read_range(
@@ -379,7 +379,7 @@ def _value(value: str | None, file: Path | None) -> bytes:
 
 def _not_there(key: str) -> int:
     say(f"aegis: key {key!r} is not there")
-    return endings.NOT_FOUND
+    return exit_codes.NOT_FOUND
 
 
 def _line(key: bytes, value: bytes | None, version: int) -> dict[str, Any]:

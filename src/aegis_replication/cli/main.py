@@ -12,11 +12,11 @@ from importlib.util import find_spec
 from typing import Any
 
 from aegis_replication import __version__
-from aegis_replication.cli import endings
+from aegis_replication._server.observability.writing import tell
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.output import discard_stdout
 from aegis_replication.cli.usage import usage_text
 from aegis_replication.errors import AegisError, cure_of
-from aegis_replication.observability.writing import tell
 
 EPILOGUE = """\
 Examples:
@@ -88,17 +88,17 @@ def _run(words: list[str], debug: bool) -> int:
         return _say(
             f"aegis: the command line needs {missing.name}: install it with  python -m pip install "
             "'aegis-replication[cli]'",
-            endings.USAGE,
+            exit_codes.USAGE,
         )
     except BrokenPipeError:  # whoever read our output has seen enough, as in `aegis kv list | head`
         discard_stdout()
-        return endings.BROKEN_PIPE
+        return exit_codes.BROKEN_PIPE
     except KeyboardInterrupt:
         if words[:2] == ["node", "start"]:  # whoever runs it as a service asked for that
-            return _say("aegis: stopped before the node was ready", endings.OK)
-        return _say("interrupted", endings.INTERRUPTED)
+            return _say("aegis: stopped before the node was ready", exit_codes.OK)
+        return _say("interrupted", exit_codes.INTERRUPTED)
     except SystemExit as ending:
-        return ending.code if isinstance(ending.code, int) else endings.ERROR
+        return ending.code if isinstance(ending.code, int) else exit_codes.ERROR
     except BaseException as error:
         return _failed(error, debug)
 
@@ -172,17 +172,18 @@ def _failed(error: BaseException, debug: bool) -> int:
     while isinstance(error, BaseExceptionGroup):  # several tasks failed: the first tells what happened
         error = error.exceptions[0]
     if type(error).__module__.startswith("cyclopts"):
-        return _say(f"aegis: {usage_text(error)}", endings.USAGE)
+        return _say(f"aegis: {usage_text(error)}", exit_codes.USAGE)
     if isinstance(error, MemoryError):
-        return _say("aegis: out of memory: give the command more memory, or a smaller input", endings.ERROR)
+        return _say("aegis: out of memory: give the command more memory, or a smaller input", exit_codes.ERROR)
     if isinstance(error, OSError) and error.errno == errno.EMFILE:  # which file it was says nothing
-        return _say(f"aegis: {TOO_MANY_FILES}", endings.ERROR)
+        return _say(f"aegis: {TOO_MANY_FILES}", exit_codes.ERROR)
     if isinstance(error, OSError) and error.filename and error.strerror and not isinstance(error, AegisError):
-        return _say(f"aegis: {os.fsdecode(error.filename)}: {error.strerror}: {cure_of(error)}", endings.ERROR)
+        return _say(f"aegis: {os.fsdecode(error.filename)}: {error.strerror}: {cure_of(error)}", exit_codes.ERROR)
     if isinstance(error, AegisError | OSError | UnicodeError):
-        return _say(f"aegis: {error}", endings.ending_of(error), *getattr(error, "__notes__", ()))
+        return _say(f"aegis: {error}", exit_codes.ending_of(error), *getattr(error, "__notes__", ()))
     return _say(
-        f"aegis: this is a bug of ours ({type(error).__name__}: {error}); --debug shows where", endings.ending_of(error)
+        f"aegis: this is a bug of ours ({type(error).__name__}: {error}); --debug shows where",
+        exit_codes.ending_of(error),
     )
 
 

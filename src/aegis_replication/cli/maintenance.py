@@ -5,6 +5,9 @@ from functools import partial
 
 from cyclopts import App
 
+from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.members import print_members
 from aegis_replication.cli.options import FORMAT, Format, examples
@@ -12,11 +15,8 @@ from aegis_replication.cli.output import report, say
 from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
 from aegis_replication.cli.shard_output import named_shards, print_steps
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import UnknownMember
-from aegis_replication.ids import NodeId, node_id
-from aegis_replication.management import SetNodeState
 
 drain_app = App(name="drain", help_epilogue=examples("aegis node drain n2", "aegis node resume n2   # afterwards"))
 decommission_app = App(

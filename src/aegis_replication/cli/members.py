@@ -5,16 +5,16 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from aegis_replication.admin import MemberList
-from aegis_replication.cli.endings import UnderWay
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.admin import MemberList
+from aegis_replication.cli.exit_codes import UnderWay
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_rows, report, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, UnknownMember
-from aegis_replication.ids import NodeId
 
 _COLUMNS = ("node", "role", "is_leader", "lag_entries", "is_level", "silent_ms", "priority", "address")
 _TITLES = {

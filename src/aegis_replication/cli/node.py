@@ -10,21 +10,21 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
-from aegis_replication.assembly import AdminPort, credentials_of, make_http_port, make_node, open_ports
-from aegis_replication.cli import endings
+from aegis_replication._client.rpc.tokens import Login, read_token
+from aegis_replication._server.assembly import AdminPort, credentials_of, make_http_port, make_node, open_ports
+from aegis_replication._server.joining import join as join_cluster
+from aegis_replication._server.node import Node
+from aegis_replication._server.node.node import EXPECTED_FAILURES
+from aegis_replication._server.observability.logs import LogFormat, LogLevel, configure_logging
+from aegis_replication._server.observability.writing import LineWriter, printable
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.node_signals import NodeSignals
 from aegis_replication.cli.options import examples
-from aegis_replication.client.tokens import Login, read_token
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config, remember_address
 from aegis_replication.errors import ConfigError
-from aegis_replication.joining import join as join_cluster
-from aegis_replication.node import Node
-from aegis_replication.node.node import EXPECTED_FAILURES
-from aegis_replication.observability.logs import LogFormat, LogLevel, configure_logging
-from aegis_replication.observability.writing import LineWriter, printable
 from aegis_replication.transport.kinds import TransportKind
 
 app = App(
@@ -226,7 +226,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     making = asyncio.ensure_future(make_node(settings))
     if not await _is_done_before(stopped, making):
         tell(settings.node_id, "stopped before it was ready")
-        return endings.OK
+        return exit_codes.OK
     node = making.result()
     http, credentials = None, credentials_of(node)
     signals.credentials = credentials
@@ -238,7 +238,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         if http is not None:
             await http.stop()
         tell(node.id, "stopped before it was ready")
-        return endings.OK
+        return exit_codes.OK
     starting.result()  # raises
     remember_address(settings)
     gc.freeze()  # what was imported and recovered stays: never visit it again
@@ -267,7 +267,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
             await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
         what = "" if isinstance(reason, EXPECTED_FAILURES) else "a bug of ours, "
         tell(node.id, f"stopped by itself ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
-        return endings.ERROR
+        return exit_codes.ERROR
     failed.cancel()
     if not await node.drain() and node.has_successors:
         tell(node.id, "leads still, nobody took over: the others elect a leader when it is gone")
@@ -275,7 +275,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     if http is not None:
         await http.stop()
     tell(node.id, "stopped; everything acknowledged is on disk")
-    return endings.OK
+    return exit_codes.OK
 
 
 async def _start(node: Node, http: AdminPort | None) -> None:

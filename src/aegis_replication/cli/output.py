@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.observability.writing import printable, tell
+from aegis_replication._server.observability.writing import printable, tell
 
 WIDTH_WITHOUT_TERMINAL = 200
 _BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII

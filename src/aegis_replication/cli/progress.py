@@ -4,8 +4,8 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from aegis_replication.demo.progress import PlainProgress, Progress, rate_text
-from aegis_replication.observability.writing import printable, tell
+from aegis_replication._server.observability.writing import printable, tell
+from aegis_replication._tools.demo.progress import PlainProgress, Progress, rate_text
 
 
 @contextmanager

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.decoding import LINE_LENGTH_MAX, MARK, TextLine, text_lines
 from aegis_replication.cli.output import say
-from aegis_replication.decoding import LINE_LENGTH_MAX, MARK, TextLine, text_lines
 from aegis_replication.errors import AegisError
 
 FORMS: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}

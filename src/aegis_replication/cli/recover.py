@@ -8,12 +8,12 @@ from typing import Annotated
 import msgspec
 from cyclopts import App, Parameter
 
+from aegis_replication._server.offline.recovering import Survivor, best_of, read_survivor, recover_alone
 from aegis_replication.cli import shard_recovery
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_record, print_rows, report, say
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.offline.recovering import Survivor, best_of, read_survivor, recover_alone
 from aegis_replication.storage.inspection import Inspection
 
 app = App(

@@ -6,13 +6,13 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from cyclopts import App, Parameter
 
+from aegis_replication._server.observability.writing import printable
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_rows, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash import ALGORITHMS, BoundedLoad, HashRing, MovementPlan, Node, PlacementStats
 from aegis_replication.hash.base import PlacementBase
 from aegis_replication.hash.model import checked_node
-from aegis_replication.observability.writing import printable
 
 app = App(
     name="ring",

@@ -11,18 +11,18 @@ from typing import Literal, TypeVar
 import msgspec
 from cyclopts import App
 
+from aegis_replication._base.ids import node_id
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.management import Describe, MoveReplica, Rebalance, SetPolicy, SplitShard
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
 from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
 from aegis_replication.cluster import Cluster
 from aegis_replication.cluster.shards import generation_of
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.ids import node_id
-from aegis_replication.management import Describe, MoveReplica, Rebalance, SetPolicy, SplitShard
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.shard.map import ShardMap
 

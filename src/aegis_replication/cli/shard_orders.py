@@ -9,14 +9,14 @@ from typing import Annotated
 from cyclopts import Parameter
 from msgspec.structs import replace
 
-from aegis_replication.cli.endings import UnderWay
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.management import MoveReplica, Rebalance, SetNodeState, ShardOverview, SplitShard
+from aegis_replication.cli.exit_codes import UnderWay
 from aegis_replication.cli.output import report, say
 from aegis_replication.cli.progress import follow, progress
 from aegis_replication.cli.shard_output import counted, print_steps, say_notes, size_text, steps_of, time_text
-from aegis_replication.client.client import Client
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
-from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, ShardOverview, SplitShard
 
 _GOES_ON = "it goes on by itself: see aegis shard map"
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
-from aegis_replication.ids import GroupId, NodeId
-from aegis_replication.management import MoveRow, NodeRow, ShardOverview, ShardRow
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
 _LEGEND = "L leads, o follows, + is copied here, - moves away, ! is missing"

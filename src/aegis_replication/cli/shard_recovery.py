@@ -7,11 +7,11 @@ from random import SystemRandom
 
 import msgspec
 
+from aegis_replication._server.offline.recovering_shards import ShardRecovery, plan_recovery, recover_shards
+from aegis_replication._server.offline.survivors import GroupSurvival
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.output import as_word, print_record, print_rows, report, say
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.offline.recovering_shards import ShardRecovery, plan_recovery, recover_shards
-from aegis_replication.offline.survivors import GroupSurvival
 
 
 def show(directories: Sequence[Path], output: str) -> None:

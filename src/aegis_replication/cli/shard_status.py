@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from aegis_replication._base.ids import FIRST_SHARD, GroupId
+from aegis_replication._core.protocol.management import NodeRow, ShardOverview
 from aegis_replication.cli.shard_output import named_shards
-from aegis_replication.ids import FIRST_SHARD, GroupId
-from aegis_replication.management import NodeRow, ShardOverview
 
 Status = Mapping[str, Any]
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication.cli import endings
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_bytes, print_json, print_record, print_rows, say
 from aegis_replication.cli.progress import progress
@@ -84,7 +84,7 @@ def simulate(
     if mutant == "list":
         rows = [{"name": each.name, "leaves_out": each.leaves_out} for each in MUTANTS]
         print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "what is left out"})
-        return endings.OK
+        return exit_codes.OK
     wanted = _seeds(seeds, seed, first_seed)
     if workers < 1:
         raise InvalidArgument(f"--workers {workers}: give 1 or more")
@@ -125,7 +125,7 @@ def simulate(
     _print_report(report, format.output)
     if report.is_good:
         say(f"passed: no promise was broken in {len(done):,} run{'s' if len(done) != 1 else ''}")
-    return endings.OK if report.is_good else endings.ERROR
+    return exit_codes.OK if report.is_good else exit_codes.ERROR
 
 
 @replay_app.default
@@ -149,10 +149,10 @@ def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
         print_json(msgspec.to_builtins(shown), indent=2 if format.output == "json" else 0)
     if violation is None:
         say(f"seed {recording.seed} no longer breaks anything (it was recorded by version {recording.version})")
-        return endings.OK
+        return exit_codes.OK
     said = f"seed {violation.seed}, step {violation.step}: {violation.invariant}: {violation.detail}"
     say(*said.split("\n"))
-    return endings.ERROR
+    return exit_codes.ERROR
 
 
 def _seeds(count: int | None, one: int | None, first: int) -> list[int]:

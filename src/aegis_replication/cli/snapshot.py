@@ -8,17 +8,17 @@ from typing import Any
 import msgspec
 from cyclopts import App
 
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
+from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_record, print_rows, say, shown, text_or_base64
-from aegis_replication.consensus.configuration import decode_configuration
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, KeyValue, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
-from aegis_replication.state_machine.two_phase import IGNORING_LOCKS
 from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_stream
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection, SnapshotView

@@ -6,19 +6,19 @@ from typing import Any
 
 from cyclopts import App
 
-from aegis_replication.cli import endings
+from aegis_replication._base.ids import CATALOG_GROUP
+from aegis_replication._client.rpc.blocking import ask_overview, ask_status
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._server.observability.rows import home_of, node_row, summary
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
 from aegis_replication.cli.shard_output import headline, overview_record, say_notes
 from aegis_replication.cli.shard_status import shard_figures, shard_troubles
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.blocking import ask_overview, ask_status
-from aegis_replication.client.tokens import Login
 from aegis_replication.errors import AegisError, Unauthenticated, Unavailable
-from aegis_replication.ids import CATALOG_GROUP
-from aegis_replication.management import ShardOverview
-from aegis_replication.observability.rows import home_of, node_row, summary
-from aegis_replication.state_machine.member_programs import MIXED_PYTHON, minor_version
+from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.transport.kinds import TransportKind, kind_of, with_scheme
 from aegis_replication.transport.tls import Tls, load_credentials
@@ -100,7 +100,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
             say(f"aegis: {note}")
     for trouble in troubles:
         say(f"aegis: {trouble}")
-    return endings.UNHEALTHY if troubles else endings.OK
+    return exit_codes.UNHEALTHY if troubles else exit_codes.OK
 
 
 def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -> ShardOverview:

@@ -6,11 +6,11 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from aegis_replication._client.client import Client, connect
+from aegis_replication._client.rpc.endpoints import parse_endpoints
+from aegis_replication._client.rpc.tokens import Login, find_token
+from aegis_replication._tools.demo.control import with_other_demo_nodes
 from aegis_replication.cli.options import COMMON
-from aegis_replication.client.client import Client, connect
-from aegis_replication.client.endpoints import parse_endpoints
-from aegis_replication.client.tokens import Login, find_token
-from aegis_replication.demo.control import with_other_demo_nodes
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls

@@ -11,6 +11,8 @@ from typing import Annotated, BinaryIO, Literal
 import msgspec
 from cyclopts import App, Parameter
 
+from aegis_replication._client.client import Client
+from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import examples
@@ -19,8 +21,6 @@ from aegis_replication.cli.progress import progress
 from aegis_replication.cli.reading import FORMS, BadLine, Line, read_lines
 from aegis_replication.cli.streams import ReadAhead, open_input, write_all
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.client import Client
-from aegis_replication.demo.progress import Progress
 from aegis_replication.errors import InvalidArgument
 
 import_app = App(

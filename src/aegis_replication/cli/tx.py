@@ -5,12 +5,12 @@ from typing import Any
 import msgspec
 from cyclopts import App
 
-from aegis_replication.cli import endings
+from aegis_replication._client.transactions.unresolved import UnsettledTransaction, UnsettledTransactions
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, report, say, shown
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.client.unsettled import UnsettledTransaction, UnsettledTransactions
 
 app = App(
     name="tx",
@@ -66,7 +66,7 @@ def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> 
     outcome = "committed" if is_committed else "aborted"
     with report(f"transaction {id} is {outcome}"):
         print_record({"id": id, "outcome": outcome}, format.output)
-    return endings.OK
+    return exit_codes.OK
 
 
 async def _find(target: Target, only: str | None) -> UnsettledTransactions:
@@ -89,11 +89,11 @@ def _row(transaction: UnsettledTransaction) -> dict[str, Any]:
 def _not_found(id: str) -> int:
     """Say that no shard knows a transaction, and return the exit code."""
     say(f"aegis: no shard holds anything of transaction {id}: it is settled, or never was")
-    return endings.NOT_FOUND
+    return exit_codes.NOT_FOUND
 
 
 def _name_silent_shards(found: UnsettledTransactions) -> int:
     """Name the shards that gave no answer, and return the exit code."""
     for shard, why in found.silent_shards.items():
         say(f"aegis: shard {shard} doesn't answer, and what it has to decide stays locked until it does: {why}")
-    return endings.UNAVAILABLE if found.silent_shards else endings.OK
+    return exit_codes.UNAVAILABLE if found.silent_shards else exit_codes.OK

@@ -10,16 +10,16 @@ from typing import Annotated, Any, Literal
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication.cli import endings
+from aegis_replication._tools.verify.history import load_history
+from aegis_replication._tools.verify.judgement import judge
+from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, faults_of
+from aegis_replication._tools.verify.run import verify as run_verify
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.output_file import resolve_output
-from aegis_replication.verify.history import load_history
-from aegis_replication.verify.judgement import judge
-from aegis_replication.verify.run import VerifyPlan, VerifyReport, faults_of
-from aegis_replication.verify.run import verify as run_verify
 
 app = App(
     name="verify",
@@ -126,7 +126,7 @@ def verify(
         say(f"aegis: {verdict}: {report.why}")
     if history is not None:
         recorded.save(history)
-    return endings.OK if report.is_good else endings.ERROR
+    return exit_codes.OK if report.is_good else exit_codes.ERROR
 
 
 def _check_writable(history: Path) -> None:
@@ -154,9 +154,9 @@ def _check(path: Path, output: str) -> int:
         output,
     )
     if judgement.linearizable:
-        return endings.OK
+        return exit_codes.OK
     say(f"aegis: {path}: {_verdict(judgement.linearizable)}: {judgement.why}")
-    return endings.ERROR
+    return exit_codes.ERROR
 
 
 def _verdict(linearizable: bool | None) -> str:

@@ -11,7 +11,7 @@ app = App(name="version", help_epilogue=examples("aegis version", "aegis version
 @app.default
 def version(*, format: Format = FORMAT) -> None:
     """Print versions: aegis, Python, and the parts that matter in a report of trouble."""
-    from aegis_replication.observability.versions import PARTS, versions
+    from aegis_replication._server.observability.versions import PARTS, versions
 
     record = versions()
     if format.output == "table":

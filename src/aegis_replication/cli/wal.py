@@ -10,12 +10,12 @@ from typing import Annotated, Any
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication.cli import endings
+from aegis_replication._server.offline.quarantine import set_aside as move_aside
+from aegis_replication.cli import exit_codes
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_record, print_rows, report, say
 from aegis_replication.errors import CorruptRecord, InvalidArgument
-from aegis_replication.offline.setting_aside import set_aside as move_aside
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 
 Flag = Annotated[bool, Parameter(negative=())]
@@ -89,7 +89,7 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
         print_rows(rows, format.output, columns=("severity", "path", "offset", "message"))
     verdict = "damaged" if damaged else "whole"
     say(f"aegis: {directory}: node {identity.node} of cluster {identity.cluster}, {count:,} records: {verdict}")
-    return endings.ERROR if damaged else endings.OK
+    return exit_codes.ERROR if damaged else exit_codes.OK
 
 
 @app.command(help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))

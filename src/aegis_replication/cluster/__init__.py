@@ -1,5 +1,14 @@
 """See and change the nodes and shards of a running cluster from a program: `Cluster`."""
 
+from aegis_replication._core.protocol.management import (
+    Describe,
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetPolicy,
+    ShardOverview,
+    SplitShard,
+)
 from aegis_replication.cluster.cluster import Cluster
 from aegis_replication.cluster.shard_changes import ShardChange
 from aegis_replication.cluster.values import (
@@ -11,7 +20,6 @@ from aegis_replication.cluster.values import (
     NodeInfo,
     NodeStatus,
 )
-from aegis_replication.management import ShardOverview
 
 __all__ = [
     "Cluster",
@@ -24,4 +32,11 @@ __all__ = [
     "NodeStatus",
     "ShardChange",
     "ShardOverview",
+    # the requests of `Client.manage`
+    "Describe",
+    "SetNodeState",
+    "MoveReplica",
+    "SplitShard",
+    "Rebalance",
+    "SetPolicy",
 ]

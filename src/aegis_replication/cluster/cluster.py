@@ -6,8 +6,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aegis_replication.admin import MemberList, MemberRow
-from aegis_replication.client.client import Client
+from aegis_replication._base.ids import CATALOG_GROUP, NodeId
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.admin import MemberList, MemberRow
+from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._server.observability.rows import home_of, node_row
 from aegis_replication.cluster.shard_changes import ShardChange, shard_changes
 from aegis_replication.cluster.shards import ClusterShards, OnOverview, state_of
 from aegis_replication.cluster.values import (
@@ -20,9 +23,6 @@ from aegis_replication.cluster.values import (
     NodeStatus,
 )
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, UnknownMember
-from aegis_replication.ids import CATALOG_GROUP, NodeId
-from aegis_replication.management import ShardOverview
-from aegis_replication.observability.rows import home_of, node_row
 
 
 class Cluster(ClusterShards):

@@ -5,8 +5,8 @@ from typing import Literal
 
 import msgspec
 
-from aegis_replication.ids import GroupId, NodeId
-from aegis_replication.management import MoveRow, ShardOverview, ShardRow
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol.management import MoveRow, ShardOverview, ShardRow
 
 
 class ShardChange(msgspec.Struct, frozen=True):

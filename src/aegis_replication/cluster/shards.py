@@ -5,12 +5,11 @@ from collections.abc import Callable
 from math import isfinite
 from typing import Final, TypeAlias
 
-from aegis_replication.arguments import real_number
-from aegis_replication.client.arguments import Text, seconds_of, seconds_until, whole
-from aegis_replication.client.client import Client
-from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
-from aegis_replication.ids import GroupId, NodeId, node_id
-from aegis_replication.management import (
+from aegis_replication._base.arguments import real_number
+from aegis_replication._base.ids import GroupId, NodeId, node_id
+from aegis_replication._client.arguments import Text, seconds_of, seconds_until, whole
+from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.management import (
     Describe,
     ManagementRequest,
     MoveReplica,
@@ -20,6 +19,7 @@ from aegis_replication.management import (
     ShardOverview,
     SplitShard,
 )
+from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
 from aegis_replication.shard.map import split_token
 from aegis_replication.shard.planning import HOLDING, NodeState
 from aegis_replication.state_machine.commands import text_key

@@ -4,9 +4,9 @@ from enum import StrEnum
 
 import msgspec
 
-from aegis_replication.arguments import real_number, whole_number
+from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.ids import NodeId
 from aegis_replication.shard.planning import NodeState
 
 

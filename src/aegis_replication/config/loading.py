@@ -13,6 +13,8 @@ from typing import Any, BinaryIO, Final, NamedTuple, get_args
 
 import msgspec
 
+from aegis_replication._base.decoding import text_lines
+from aegis_replication._base.ids import NodeId, node_id
 from aegis_replication.config.paths import resolve_paths
 from aegis_replication.config.settings import (
     ALIASES,
@@ -24,9 +26,7 @@ from aegis_replication.config.settings import (
     exposed,
     unit_of,
 )
-from aegis_replication.decoding import text_lines
 from aegis_replication.errors import ConfigError
-from aegis_replication.ids import NodeId, node_id
 from aegis_replication.transport.addresses import is_wildcard, parse_address
 from aegis_replication.transport.kinds import check_kind, without_scheme
 

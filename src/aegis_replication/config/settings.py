@@ -6,6 +6,9 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
+from aegis_replication._core.protocol.wire import Limits
 from aegis_replication.config.sharding import (
     FACTOR_MAX,
     LABEL_CHARACTERS_MAX,
@@ -14,13 +17,10 @@ from aegis_replication.config.sharding import (
     ShardSettings,
     site_of,
 )
-from aegis_replication.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
-from aegis_replication.ids import NodeId
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
-from aegis_replication.wire import Limits
 
 CLIENT_PORT: Final = 7480
 PEER_PORT: Final = 7481

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import ConfigError
 from aegis_replication.shard.catalog import SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
 from aegis_replication.shard.map import STRATEGIES

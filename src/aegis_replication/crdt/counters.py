@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, ClassVar, TypeAlias
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.kernel import CausalContext, Store
 from aegis_replication.crdt.renaming import RETIRED

@@ -8,7 +8,7 @@ already have their content.
 
 from collections.abc import Iterable
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.encoding import Parts
 from aegis_replication.crdt.kernel import CausalContext, Kind

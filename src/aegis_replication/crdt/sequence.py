@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, ClassVar, Final
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.crdt.delta import Delta
 from aegis_replication.crdt.fugue import ROOT, Content, Erase, Run, Tree
 from aegis_replication.crdt.kernel import CausalContext, Store

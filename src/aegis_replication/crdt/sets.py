@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.crdt.counters import fold, larger, net, read_pair
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.flags import read_bool

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeAlias
 
-from aegis_replication.arguments import real_number
+from aegis_replication._base.arguments import real_number
 from aegis_replication.crdt.encoding import Parts
 from aegis_replication.crdt.kernel import CausalContext, Store
 from aegis_replication.crdt.replica import Replica

@@ -2,7 +2,7 @@
 
 from math import isfinite
 
-from aegis_replication.arguments import real_number, whole_number
+from aegis_replication._base.arguments import real_number, whole_number
 from aegis_replication.errors import InvalidCount
 
 U64_COUNT = 1 << 64

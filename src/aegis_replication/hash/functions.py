@@ -8,7 +8,7 @@ from typing import TypeAlias, TypeVar
 import msgspec
 import xxhash
 
-from aegis_replication.arguments import several, whole_number
+from aegis_replication._base.arguments import several, whole_number
 from aegis_replication.errors import InvalidKey, UnknownHashFunction
 
 Key: TypeAlias = str | bytes

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import NotSupported
 from aegis_replication.hash.arrays import BATCH_MIN, jump_array, numpy, positions_array
 from aegis_replication.hash.base import PlacementBase, Snapshot

@@ -5,7 +5,7 @@ from typing import Protocol, Self, TypeAlias
 
 import msgspec
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.errors import InvalidNode, InvalidWeight
 from aegis_replication.hash.checks import finite_number
 from aegis_replication.hash.functions import Key

@@ -6,7 +6,7 @@ The disk holds such an entry's header, which says who the entry is, and lacks it
 from collections.abc import Iterable
 from enum import Enum
 
-from aegis_replication.ids import LogIndex
+from aegis_replication._base.ids import LogIndex
 
 
 class Stage(Enum):

@@ -10,8 +10,8 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import IncompatibleVersion, ProtocolError
-from aegis_replication.ids import GroupId, LogIndex, Term
 
 FORMAT_LOWEST = 1
 FORMAT_HIGHEST = 3

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from operator import attrgetter
 
-from aegis_replication.ids import GroupId, LogIndex, Term
+from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.log.damage import DamagedEntries, Stage
 from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, make_entry
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log.frames import Entry, EntryId
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 from uuid import UUID
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import CorruptKey, UnorderableKey
 
 KeyValue: TypeAlias = str | int | bytes | UUID | datetime | tuple["KeyValue", ...]

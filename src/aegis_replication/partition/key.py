@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from functools import total_ordering
 from typing import Any, Self
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import MissingColumn
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction, hash_function
 from aegis_replication.partition.encoding import KeyValue, decode, encode

@@ -4,7 +4,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Self
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.errors import CorruptPartitioning, InvalidBoundary
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import HashFunction

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import count, pairwise
 from typing import Any, ClassVar, Self
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.errors import InvalidBoundary, NoPartition, UnorderableKey
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction

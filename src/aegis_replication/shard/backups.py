@@ -9,8 +9,8 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, Term
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, Unavailable
-from aegis_replication.ids import CATALOG_GROUP, GroupId, Term
 from aegis_replication.log import SnapshotMeta
 
 PAUSE_MS: Final = 500

@@ -3,7 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication.ids import GroupId, LogIndex, NodeId
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.map import Shard, Strategy
 from aegis_replication.shard.planning import NodeState, Site

@@ -9,10 +9,10 @@ from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash.functions import HASH_FUNCTIONS, key_bytes
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.partition.ranges import PartitionRange, checked_ranges
 from aegis_replication.partition.slots import hash_tag
 

@@ -10,9 +10,9 @@ from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from aegis_replication.arguments import several, whole_number
+from aegis_replication._base.arguments import several, whole_number
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.partition.ranges import even_ranges
 from aegis_replication.shard.map import Shard, ShardMap, Strategy
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from aegis_replication.ids import GroupId, LogIndex, Term
+from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.planning import Site
 

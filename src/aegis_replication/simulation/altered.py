@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.consensus.changes import AddLearner, Remove
-from aegis_replication.engine.comparison import StateComparison
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.replica.comparison import StateComparison
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import NodeId
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task

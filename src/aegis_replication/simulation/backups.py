@@ -3,12 +3,13 @@
 from random import Random
 from typing import Final
 
-from aegis_replication import __version__, wire
-from aegis_replication.consensus.changes import AddLearner
+from aegis_replication import __version__
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.changes import AddLearner
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.offline import restoring
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import NodeId
 from aegis_replication.log import EntryId, HardState
-from aegis_replication.offline import restoring
 from aegis_replication.simulation import lifts
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import GroupId
 from aegis_replication.simulation.workload import Ask, Client
 from aegis_replication.state_machine import commands as ask
 
@@ -29,7 +29,7 @@ class BankAsk(Ask, frozen=True):
 
 
 class BankWorkload:
-    """Transactions as client/transactions.py makes them: reads, then one batch whose conditions are what was read."""
+    """Transactions as the client makes them: reads, then one batch whose conditions are what was read."""
 
     __slots__ = ("_groups", "_views")
 

@@ -5,8 +5,8 @@ from random import Random
 
 import msgspec
 
-from aegis_replication.admin import AdminRequest, Jointly, Transfer
-from aegis_replication.consensus.changes import (
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.changes import (
     AddLearner,
     Demote,
     MemberChange,
@@ -15,8 +15,8 @@ from aegis_replication.consensus.changes import (
     Replace,
     SetAddress,
 )
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.ids import NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol.admin import AdminRequest, Jointly, Transfer
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.operator import Operator, Task
 from aegis_replication.simulation.plan import Plan

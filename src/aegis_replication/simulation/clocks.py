@@ -5,9 +5,9 @@ from random import Random
 
 import msgspec
 
-from aegis_replication.admin import AdminRequest, SetLease, Transfer
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.lease import CLOCK_ERROR
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR
+from aegis_replication._core.protocol.admin import AdminRequest, SetLease, Transfer
 from aegis_replication.simulation import churn
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster

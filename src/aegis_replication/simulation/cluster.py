@@ -16,26 +16,26 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.engine.events import PeerDisconnected
-from aegis_replication.engine.spec import ReplicaLimits
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.replica.events import PeerDisconnected
+from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvalidArgument, InvariantBroken, OutcomeUnknown, Unavailable
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import FORMAT_HIGHEST, EntryId
-from aegis_replication.simulation.checkers.watch import Watch
+from aegis_replication.simulation.checkers.invariants import Watch
 from aegis_replication.simulation.clock import Clock
+from aegis_replication.simulation.cluster_state import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.host_settings import HostSettings
 from aegis_replication.simulation.network import CALM, Network, Weather
 from aegis_replication.simulation.operator import Operator, Task, Wish
-from aegis_replication.simulation.standing import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
 from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_answer, method_of
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
-from aegis_replication.state_machine.user import QUERY_KIND, StateMachine, call, decode_answer, method_of
 from aegis_replication.storage.base import FORMAT_FIRST, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage
 

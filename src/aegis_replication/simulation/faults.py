@@ -4,26 +4,26 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final
 
-from aegis_replication import wire
-from aegis_replication.consensus.messages import AppendReply, Message, RequestVote, VoteReply
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.messages import AppendReply, Message, RequestVote, VoteReply
+from aegis_replication._core.protocol import wire
 from aegis_replication.log import EntryId
 from aegis_replication.simulation import churn as churning
 from aegis_replication.simulation import clocks, links
+from aegis_replication.simulation.backpressure import PRESSURE, Pressure
+from aegis_replication.simulation.bit_rot import Rot
 from aegis_replication.simulation.churn import Churn
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.clocks import ClockFaults, ClockPlan
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import LOG, DiskSpeed, Losing
-from aegis_replication.simulation.echoes import ECHO, Echoes
 from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.isolated_leader import SOLITUDE, Solitude
 from aegis_replication.simulation.links import LinkFaults
 from aegis_replication.simulation.older_copies import OLDER_COPY, OlderCopies
 from aegis_replication.simulation.plan import HEAVY, KINDS, Plan
-from aegis_replication.simulation.pressure import PRESSURE, Pressure
-from aegis_replication.simulation.rot import Rot
 from aegis_replication.simulation.sectors import SECTOR_BYTES
-from aegis_replication.simulation.solitude import SOLITUDE, Solitude
+from aegis_replication.simulation.stale_acks import ECHO, Echoes
 from aegis_replication.simulation.transfers import TransferFaults, TransferPlan
 from aegis_replication.simulation.workload import Client
 

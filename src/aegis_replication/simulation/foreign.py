@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.consensus.changes import AddLearner, Remove
+from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task

@@ -1,16 +1,18 @@
 """One simulated node: the production engine, turns and storage in a process that can be started, paused and killed.
 
-`engine.turn.Turn` runs its turns, as on a real machine. Only the clock, the network and the files are simulated.
+`_core.engine.turn.Turn` runs its turns, as on a real machine. Only the clock, the network and the files are simulated.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from aegis_replication import wire
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.engine.engine import ReplicationEngine
-from aegis_replication.engine.events import (
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import (
     Event,
     PeerConnected,
     PeerDisconnected,
@@ -18,11 +20,9 @@ from aegis_replication.engine.events import (
     Received,
     Requested,
 )
-from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.spec import GroupSpec
-from aegis_replication.engine.turn import Turn
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication.errors import DiskFailed, IncompatibleVersion, InvariantBroken, StorageError
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import FORMAT_HIGHEST, LogWrite, RecoveredGroup
 from aegis_replication.simulation.clock import Clock, drawn_clock
 from aegis_replication.simulation.disk import Losing, PowerCut, SimulatedDisk

@@ -5,11 +5,11 @@ from typing import Any, Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.spec import ReplicaLimits
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.state_machine.base import Machine

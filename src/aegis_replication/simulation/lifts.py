@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import NodeId
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.host import Host

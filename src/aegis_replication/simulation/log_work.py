@@ -6,7 +6,7 @@ A flush takes virtual time. Inline it blocks the process; aside, the process han
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from aegis_replication.engine.events import Persisted, RoomChanged
+from aegis_replication._core.replica.events import Persisted, RoomChanged
 from aegis_replication.log import LogWrite
 from aegis_replication.simulation.checkers.log_size import LogSizeChecker
 from aegis_replication.storage.backlog import Backlog

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.network import CALM
 from aegis_replication.simulation.plan import Plan

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.admin import AdminRequest, encode_admin
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import AdminRequest, encode_admin
 from aegis_replication.simulation.clock import Clock
 
 ATTEMPT_MS = 400.0

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.simulation.network import Weather
 
 KINDS: Final = (

@@ -16,53 +16,65 @@ from random import Random
 import msgspec
 from xxhash import xxh3_128
 
-from aegis_replication.engine.spec import ReplicaLimits
+from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import AegisError, InvalidArgument, InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import (
     altered,
+    backpressure,
     backups,
     churn,
     clocks,
-    echoes,
+    disaster_recovery,
     foreign,
-    last_resort,
+    isolated_leader,
     mounts,
     mutants,
     older_copies,
     own_disk,
-    pressure,
-    solitude,
+    stale_acks,
     transfers,
     upgrades,
 )
 from aegis_replication.simulation.altered import AlteredState, about_altered_states
+from aegis_replication.simulation.backpressure import about_pressure
 from aegis_replication.simulation.bank import is_bank
 from aegis_replication.simulation.checkers.linearizability import Undecided
 from aegis_replication.simulation.clocks import ClockPlan, draw_clock_plan, elsewhere
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed
-from aegis_replication.simulation.echoes import about_echoes
 from aegis_replication.simulation.faults import Nemesis
 from aegis_replication.simulation.foreign import ForeignData, about_foreign_data
+from aegis_replication.simulation.isolated_leader import about_solitude
 from aegis_replication.simulation.mounts import Mounts, about_mounts
 from aegis_replication.simulation.objects.play import OBJECTS_COUNTED, ObjectPlay
 from aegis_replication.simulation.older_copies import about_older_copies
 from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
 from aegis_replication.simulation.plan import Plan, about_beginnings, draw_plan
-from aegis_replication.simulation.pressure import about_pressure
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.shards.play import SHARDED_COUNTED, ShardedPlay
 from aegis_replication.simulation.shards.transactions import SHARDS, TRANSACTIONS_COUNTED, TransactionPlay
-from aegis_replication.simulation.solitude import about_solitude
+from aegis_replication.simulation.stale_acks import about_echoes
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
 
 _PARTS = (
-    churn, clocks, echoes, mounts, pressure, solitude, upgrades, own_disk, last_resort, transfers, backups, foreign,
-    older_copies, altered,
-)  # fmt: skip
+    churn,
+    clocks,
+    stale_acks,
+    mounts,
+    backpressure,
+    isolated_leader,
+    upgrades,
+    own_disk,
+    disaster_recovery,
+    transfers,
+    backups,
+    foreign,
+    older_copies,
+    altered,
+)
 COUNTED: tuple[str, ...] = (*PLANNED, *(kind for part in _PARTS for kind in part.COUNTED))
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
 
@@ -327,8 +339,8 @@ class Play:
         self.upgrades.judge()
         if self.clerk is not None:
             backups.begin_anew(cluster, self.clerk, self.workload, cluster.clock.random("restored"))
-        elif last_resort.is_tried(self.plan.groups, Random(f"{self.seed}/last resort")):
-            last_resort.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
+        elif disaster_recovery.is_tried(self.plan.groups, Random(f"{self.seed}/last resort")):
+            disaster_recovery.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
 
     def _repair(self) -> None:
         """A node whose disk was made anew becomes a member again, or another in its place."""

@@ -4,11 +4,11 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.engine.effects import ReadChunk, StoreChunk
-from aegis_replication.engine.events import ChunkRead, ChunkStored
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import ReadChunk, StoreChunk
+from aegis_replication._core.replica.events import ChunkRead, ChunkStored
 from aegis_replication.errors import CorruptRecord, DiskFull
-from aegis_replication.ids import GroupId
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import SnapshotHold, SnapshotStore, Storage
 

@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, Final
 
-from aegis_replication.engine.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest
-from aegis_replication.engine.events import SnapshotFailed, SnapshotSaved, SnapshotsDropped
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.replica.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest
+from aegis_replication._core.replica.events import SnapshotFailed, SnapshotSaved, SnapshotsDropped
 from aegis_replication.errors import StorageError
-from aegis_replication.ids import GroupId
 from aegis_replication.simulation.snapshot_chunks import read_chunk, store_chunk
 
 PAUSE_MS: Final = 5.0

@@ -14,19 +14,19 @@ from typing import Any, Protocol
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import InvalidArgument, LimitExceeded
-from aegis_replication.ids import GroupId
 from aegis_replication.simulation.bank import BankWorkload
 from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
 from aegis_replication.simulation.checkers.user_model import UserModel
 from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
+from aegis_replication.state_machine._user.api import COMMAND_KIND, MARK, QUERY_KIND, StateMachine, method_of
+from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.state_machine.user import COMMAND_KIND, MARK, QUERY_KIND, StateMachine, method_of
-from aegis_replication.state_machine.user_machine import UserMachine
 
 
 class Workload(Protocol):

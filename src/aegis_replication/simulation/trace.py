@@ -8,7 +8,7 @@ from zlib import crc32
 
 from xxhash import xxh3_128
 
-from aegis_replication.consensus.messages import AppendEntries, InstallSnapshot
+from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot
 from aegis_replication.log import Entry, LogWrite
 from aegis_replication.simulation.clock import Clock
 

@@ -6,13 +6,13 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.protocol import wire
+from aegis_replication.simulation.bit_rot import Rot
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.rot import Rot
 
 _META_LENGTH_AT: Final = 33  # of an INSTALL_SNAPSHOT packet: its head's last field
 _DATA_AFTER: Final = 37  # and the meta

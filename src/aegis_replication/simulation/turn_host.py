@@ -3,16 +3,16 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from aegis_replication import wire
-from aegis_replication.engine.effects import Effects, SnapshotRequest
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import Effects, SnapshotRequest
 from aegis_replication.log import LogWrite
 from aegis_replication.simulation.log_work import LogWork
 from aegis_replication.simulation.snapshot_saving import SnapshotSaving
 
 
 class TurnHost:
-    """Carries out the effects of one process of a host. Keeps the contract `engine.turn.Host`."""
+    """Carries out the effects of one process of a host. Keeps the contract `_core.engine.turn.Host`."""
 
     __slots__ = ("_host", "_log_work", "_snapshot_saving", "is_checked")
 

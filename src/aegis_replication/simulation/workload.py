@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol import wire
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.state_machine import commands as ask

@@ -9,9 +9,9 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from aegis_replication.arguments import plain_value, real_number, whole_number
+from aegis_replication._base.arguments import plain_value, real_number, whole_number
+from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
-from aegis_replication.ids import SessionId
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, StrictArray
 

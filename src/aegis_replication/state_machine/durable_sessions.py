@@ -10,8 +10,8 @@ from typing import Any, TypeAlias, cast
 
 import msgspec
 
+from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import UNDECODABLE, StorageError
-from aegis_replication.ids import SessionId
 from aegis_replication.log import Entry, EntryId
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, SessionRows, Steps
 from aegis_replication.state_machine.sessions import (

@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final, TypeAlias, Union
 import msgspec
 import xxhash
 
+from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand, ProtocolError, WrongIdentity
-from aegis_replication.ids import SessionId
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import (
     INVALID,

@@ -13,8 +13,8 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, IncompatibleVersion, StorageError
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles, is_full
 from aegis_replication.storage.output_file import resolve_output

@@ -5,8 +5,8 @@ from typing import Protocol
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication.errors import DiskFailed
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import EntryId, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.flush_policy import FlushPolicy
 

@@ -11,6 +11,7 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -23,7 +24,6 @@ from aegis_replication.errors import (
     WrongIdentity,
     cure_of,
 )
-from aegis_replication.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
 from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats
 from aegis_replication.storage.files import Files, RealFiles

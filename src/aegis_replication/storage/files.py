@@ -22,7 +22,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar
 
-from aegis_replication.forks import hold_file, release_file
+from aegis_replication._base.forks import hold_file, release_file
 
 if sys.platform == "win32":
     import msvcrt

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
+from aegis_replication._base.forks import hold_socket
 from aegis_replication.errors import DiskFailed
-from aegis_replication.forks import hold_socket
 from aegis_replication.storage import flush_helper
 from aegis_replication.storage.base import Storage
 

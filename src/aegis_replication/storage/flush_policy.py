@@ -3,7 +3,7 @@
 from collections import deque
 from typing import Final, Literal, TypeAlias
 
-from aegis_replication.histogram import Histogram
+from aegis_replication._base.histogram import Histogram
 
 FlushMode: TypeAlias = Literal["inline", "aside"]
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import AegisError, CorruptRecord
-from aegis_replication.ids import GroupId, LogIndex, Term
 from aegis_replication.log import NOTHING, Entry, HardState, Kind, RecoveredGroup, SnapshotMeta, read_frame_header
 from aegis_replication.storage.directory import (
     LOG_NAME,

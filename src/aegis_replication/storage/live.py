@@ -8,7 +8,7 @@ from bisect import bisect_right
 from operator import itemgetter
 from typing import TypeAlias
 
-from aegis_replication.ids import GroupId, LogIndex, Term
+from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, SnapshotMeta
 from aegis_replication.storage.records import NO_PLACE, BaseBody, Place, Position, RecordType, position_of, segment_of
 

@@ -5,8 +5,8 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import DiskFailed
-from aegis_replication.ids import GroupId
 from aegis_replication.log import Entry, HardState, LogWrite, RecoveredGroup
 from aegis_replication.storage.base import Identity, StorageStats
 from aegis_replication.storage.files import Mode

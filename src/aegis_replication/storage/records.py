@@ -17,8 +17,8 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
-from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
 
 Position: TypeAlias = int

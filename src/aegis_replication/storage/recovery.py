@@ -7,8 +7,8 @@ changes anything on the disk. docs/data-files.md, "Reading the log back", has th
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
+from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion, ProtocolError
-from aegis_replication.ids import GroupId, LogIndex
 from aegis_replication.log import (
     NOTHING,
     Entry,
@@ -19,7 +19,6 @@ from aegis_replication.log import (
     SnapshotMeta,
     read_frame_header,
 )
-from aegis_replication.storage.mending import Damage, Mended, mend_header, mend_padding
 from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
@@ -46,6 +45,7 @@ from aegis_replication.storage.records import (
     segment_of,
     show_position,
 )
+from aegis_replication.storage.repair import Damage, Mended, mend_header, mend_padding
 from aegis_replication.storage.segments import RECORDS_START
 
 Load: TypeAlias = Callable[[int], bytes]

@@ -7,8 +7,8 @@ log. These are each group's newest term and vote, the base of its log, and the e
 from collections import deque
 from typing import Final, NamedTuple
 
+from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication.errors import AegisError, CorruptRecord, DiskFull
-from aegis_replication.ids import GroupId, LogIndex
 from aegis_replication.log import FRAME_HEADER_BYTES, decode_entry, frame_checksum, read_frame_header
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import GroupRecords, NeededRecord

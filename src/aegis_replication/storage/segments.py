@@ -21,8 +21,8 @@ import msgspec
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument, WrongIdentity
 from aegis_replication.storage.base import FORMAT_VERSION, Identity
 from aegis_replication.storage.files import Files
-from aegis_replication.storage.mending import Damage
 from aegis_replication.storage.records import checksum_seed, read_header
+from aegis_replication.storage.repair import Damage
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 SEGMENT_BYTES_MIN: Final = 16 * 1024

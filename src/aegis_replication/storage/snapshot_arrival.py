@@ -3,8 +3,8 @@
 from typing import Final
 from zlib import crc32
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import UNDECODABLE
-from aegis_replication.ids import GroupId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.snapshot_format import (
     CHECKSUM,

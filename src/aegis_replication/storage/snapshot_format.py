@@ -6,8 +6,8 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import WrongIdentity
-from aegis_replication.ids import GroupId
 from aegis_replication.log import EntryId, SnapshotMeta
 
 PIECE_BYTES_MAX: Final = 256 * 1024 * 1024

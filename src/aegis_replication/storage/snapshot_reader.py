@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from zlib import crc32
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion
-from aegis_replication.ids import GroupId
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.snapshot_format import (

@@ -8,8 +8,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication.errors import DiskFailed, DiskFull, WrongIdentity
-from aegis_replication.ids import GroupId, LogIndex
 from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.storage.files import Files, is_full
 from aegis_replication.storage.snapshot_arrival import Arrival

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, Term
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
-from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, Term
 from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.snapshot_arrival import Arrival

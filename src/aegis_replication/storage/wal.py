@@ -14,6 +14,7 @@ from aegis_replication.storage.base import Identity
 from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import LiveRecords
+from aegis_replication.storage.preallocation import Room
 from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
@@ -34,7 +35,6 @@ from aegis_replication.storage.records import (
     segment_of,
 )
 from aegis_replication.storage.recovery import Chain
-from aegis_replication.storage.room import Room
 from aegis_replication.storage.segments import RECORDS_START, Segment, SegmentFiles
 
 

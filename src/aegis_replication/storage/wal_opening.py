@@ -6,15 +6,15 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, DiskFailed
-from aegis_replication.ids import GroupId
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import LiveRecords
-from aegis_replication.storage.mending import write_mended
 from aegis_replication.storage.records import NO_PLACE, BaseBody, checksum_seed, offset_of, segment_of
 from aegis_replication.storage.recovery import Chain, RecoveredRecords, replay
+from aegis_replication.storage.repair import write_mended
 from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
 from aegis_replication.storage.wal import Wal
 

@@ -7,18 +7,19 @@ from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Self
 
-from aegis_replication.atomic_commit import TransactionState
-from aegis_replication.client import batch, client, transactions
-from aegis_replication.client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
-from aegis_replication.client.client import Found, NamesAndTypes
-from aegis_replication.client.statuses import NodeStatus
-from aegis_replication.client.unsettled import UnsettledTransactions
-from aegis_replication.ids import GroupId
-from aegis_replication.loop_thread import CurrentBackground, LoopThread
-from aegis_replication.management import ManagementRequest, ShardOverview
+from aegis_replication._base.ids import GroupId
+from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
+from aegis_replication._client import batch, client
+from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
+from aegis_replication._client.client import Found, NamesAndTypes
+from aegis_replication._client.rpc.statuses import NodeStatus
+from aegis_replication._client.transactions import transaction
+from aegis_replication._client.transactions.unresolved import UnsettledTransactions
+from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
+from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
-from aegis_replication.state_machine.user import StateMachine
 from aegis_replication.sync.machines import MachineProxy
 from aegis_replication.sync.objects import ObjectHandle
 from aegis_replication.sync.operations import BackupClient, UsersClient
@@ -110,7 +111,7 @@ class Transaction:
     may be in any shards, but only those of one shard are read at one moment.
     """
 
-    _inner: transactions.Transaction
+    _inner: transaction.Transaction
     _thread: LoopThread
 
     @classmethod
@@ -630,7 +631,7 @@ class Client(UsersClient, BackupClient):
         return self._thread.call(self._inner.shard_of(key, timeout=timeout))
 
     def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
-        """Send the catalog's leader a request of `aegis_replication.management`, and return the shards and nodes.
+        """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.
 
             overview = db.manage(SetNodeState("n2", "draining"))
 

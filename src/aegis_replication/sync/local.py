@@ -8,15 +8,15 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import Any, Self
 
-from aegis_replication import local
-from aegis_replication.assembly import MachineLike
-from aegis_replication.client.arguments import TIMEOUT_SECONDS
+from aegis_replication._base.ids import NodeId
+from aegis_replication._base.loop_thread import LoopThread, background
+from aegis_replication._client.arguments import TIMEOUT_SECONDS
+from aegis_replication._server import local
+from aegis_replication._server.assembly import MachineLike
+from aegis_replication._server.node import Node
+from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.offline.restoring import Restored
 from aegis_replication.errors import NodeFailed
-from aegis_replication.ids import NodeId
-from aegis_replication.loop_thread import LoopThread, background
-from aegis_replication.node import Node
-from aegis_replication.node.event_streams import BUFFER, EventStream
-from aegis_replication.offline.restoring import Restored
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind

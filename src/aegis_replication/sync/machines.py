@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any, Self
 
-from aegis_replication.client import machines
-from aegis_replication.loop_thread import LoopThread
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client import machines
 
 
 class MachineProxy:

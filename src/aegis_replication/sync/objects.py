@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Self  # noqa: TID251  # objects are imported at first use
 
-from aegis_replication.loop_thread import LoopThread
+from aegis_replication._base.loop_thread import LoopThread
 
 if TYPE_CHECKING:
-    from aegis_replication.client import objects
+    from aegis_replication._client.objects import handle
 
 
 class ObjectHandle:
@@ -15,12 +15,12 @@ class ObjectHandle:
     All methods take `consistency=` and `timeout=`. Changes return None. `in` and `len` are `contains` and `length`.
     """
 
-    def __init__(self, inner: "objects.ObjectHandle", thread: LoopThread) -> None:
+    def __init__(self, inner: "handle.ObjectHandle", thread: LoopThread) -> None:
         self._inner, self._thread = inner, thread
         self.name = inner.name
 
     @classmethod
-    def around(cls, inner: "objects.ObjectHandle", thread: LoopThread) -> Self:
+    def around(cls, inner: "handle.ObjectHandle", thread: LoopThread) -> Self:
         """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
         return cls(inner, thread)
 

@@ -6,14 +6,14 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 import os
 from typing import Any, Self
 
-from aegis_replication.access import Level, User
-from aegis_replication.admin import MemberList
-from aegis_replication.client import backup, members, users
-from aegis_replication.client.arguments import Text
-from aegis_replication.client.backup import BACKUP_SECONDS, OnBackup
-from aegis_replication.client.members import OnProgress
-from aegis_replication.ids import NodeId
-from aegis_replication.loop_thread import LoopThread
+from aegis_replication._base.ids import NodeId
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.admin import backup, members, users
+from aegis_replication._client.admin.backup import BACKUP_SECONDS, OnBackup
+from aegis_replication._client.admin.members import OnProgress
+from aegis_replication._client.arguments import Text
+from aegis_replication._core.auth.rules import Level, User
+from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.storage.backup_file import BackupHead
 
 

@@ -8,18 +8,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from aegis_replication.errors import LimitExceeded, ProtocolError
-from aegis_replication.transport.base import ClientHandler
-from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
-from aegis_replication.transport.keepalive import WatchedProtocol
-from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
-from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
-from aegis_replication.transport.packets import MALFORMED
-from aegis_replication.transport.reporting import Reporter, quoted
-from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
-from aegis_replication.transport.tls import Certified, Credentials
-from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
-from aegis_replication.wire import (
+from aegis_replication._core.protocol.wire import (
     LENGTH,
     LIMIT_EXCEEDED,
     OK,
@@ -36,6 +25,17 @@ from aegis_replication.wire import (
     encode_reply,
     split_packets,
 )
+from aegis_replication.errors import LimitExceeded, ProtocolError
+from aegis_replication.transport.base import ClientHandler
+from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
+from aegis_replication.transport.keepalive import WatchedProtocol
+from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
+from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
+from aegis_replication.transport.packets import MALFORMED
+from aegis_replication.transport.reporting import Reporter, quoted
+from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.tls import Certified, Credentials
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
 
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values

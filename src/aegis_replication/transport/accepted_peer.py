@@ -4,18 +4,8 @@ import asyncio
 from collections import Counter
 from typing import Final, Protocol
 
-from aegis_replication.errors import ProtocolError
-from aegis_replication.ids import NodeId
-from aegis_replication.transport.base import PeerHandler
-from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
-from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
-from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
-from aegis_replication.transport.kinds import SpeaksHttp2, http2_refusal, is_grpc
-from aegis_replication.transport.packets import MALFORMED, PacketBuffer
-from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
-from aegis_replication.transport.tls import Certified, Credentials
-from aegis_replication.transport.tls_layer import certified_of, is_encrypted
-from aegis_replication.wire import (
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import (
     ALIVE,
     APPEND,
     ENTRY_FOUND,
@@ -29,6 +19,16 @@ from aegis_replication.wire import (
     Hello,
     encode_hello,
 )
+from aegis_replication.errors import ProtocolError
+from aegis_replication.transport.base import PeerHandler
+from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
+from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
+from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
+from aegis_replication.transport.kinds import SpeaksHttp2, http2_refusal, is_grpc
+from aegis_replication.transport.packets import MALFORMED, PacketBuffer
+from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.tls import Certified, Credentials
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
 SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry, report or part of a snapshot
 ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to signs of life that wait for a peer that doesn't read them

@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol.wire import Hello, Request
 from aegis_replication.transport.tls import Certified
-from aegis_replication.wire import Hello, Request
 
 
 class PeerHandler(Protocol):

@@ -7,16 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
-from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.transport.dialing import connect_by, dial, no_answer
-from aegis_replication.transport.keepalive import WatchedProtocol
-from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind
-from aegis_replication.transport.packets import MALFORMED, PacketBuffer
-from aegis_replication.transport.reporting import LOG
-from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
-from aegis_replication.transport.tls import Credentials, node_mismatch
-from aegis_replication.transport.tls_layer import certified_of
-from aegis_replication.wire import (
+from aegis_replication._core.protocol.wire import (
     LENGTH,
     PING,
     REFUSED_WHEN_FULL,
@@ -26,6 +17,15 @@ from aegis_replication.wire import (
     encode_hello,
     encode_request,
 )
+from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
+from aegis_replication.transport.dialing import connect_by, dial, no_answer
+from aegis_replication.transport.keepalive import WatchedProtocol
+from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind
+from aegis_replication.transport.packets import MALFORMED, PacketBuffer
+from aegis_replication.transport.reporting import LOG
+from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
+from aegis_replication.transport.tls import Credentials, node_mismatch
+from aegis_replication.transport.tls_layer import certified_of
 
 PING_SECONDS: Final = 5.0
 SILENCE_MAX: Final = 3  # pings in a row without a byte of the node, after which the connection is given up

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-from aegis_replication.decoding import MARK, shown_encoding
+from aegis_replication._base.decoding import MARK, shown_encoding
 from aegis_replication.errors import ConfigError
 
 PemKind: TypeAlias = Literal["ca", "cert", "key"]

@@ -5,14 +5,14 @@ import time
 from collections import deque
 from typing import Final, Protocol
 
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import ALIVE, Hello, encode_hello
 from aegis_replication.errors import ProtocolError, Refused
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_SILENCE_MAX, WatchedProtocol
 from aegis_replication.transport.kinds import is_grpc
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, tune_socket, wait_for_event
-from aegis_replication.wire import ALIVE, Hello, encode_hello
 
 CONNECT_SECONDS: Final = 2.0  # for one attempt to connect
 

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Retryable
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.kinds import OnlyTcp, P, TransportKind
 from aegis_replication.transport.names import NAMES

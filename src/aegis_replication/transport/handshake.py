@@ -7,10 +7,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from aegis_replication.errors import ConfigError, ProtocolError
-from aegis_replication.transport.kinds import check_not_http2, proxy_hint
-from aegis_replication.transport.reporting import quoted
-from aegis_replication.wire import (
+from aegis_replication._core.protocol.wire import (
     HELLO,
     HELLO_BYTES_MAX,
     LENGTH,
@@ -20,6 +17,9 @@ from aegis_replication.wire import (
     decode_hello,
     encode_hello,
 )
+from aegis_replication.errors import ConfigError, ProtocolError
+from aegis_replication.transport.kinds import check_not_http2, proxy_hint
+from aegis_replication.transport.reporting import quoted
 
 HANDSHAKE_SECONDS: Final = 5.0  # that the other side has for it
 REFUSAL_CHARACTERS_MAX: Final = 400

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from aegis_replication.wire import ALIVE, LENGTH
+from aegis_replication._core.protocol.wire import ALIVE, LENGTH
 
 PEER_CHECK_SECONDS: Final = 0.5  # between two checks of the connections with peers
 PEER_SILENCE_MAX: Final = 4  # checks in a row without a byte of a peer, after which a connection to it is dead

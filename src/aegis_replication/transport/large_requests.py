@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from aegis_replication.wire import LENGTH, REPLY_HEAD, Request
+from aegis_replication._core.protocol.wire import LENGTH, REPLY_HEAD, Request
 
 LARGE_BYTES: Final = 64 * 1024  # a request above this waits for its turn
 TURN_BYTES: Final = 2 * 1024 * 1024  # after so many bytes of large requests the node takes a turn before more is read

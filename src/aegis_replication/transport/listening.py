@@ -7,8 +7,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from aegis_replication._base.forks import hold_socket
 from aegis_replication.errors import ConfigError
-from aegis_replication.forks import hold_socket
 from aegis_replication.transport.addresses import Address, parse_address
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.sockets import socket_error

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol.wire import LENGTH, Hello, read_introduction, with_introduction
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.reporting import LOG
-from aegis_replication.wire import LENGTH, Hello, read_introduction, with_introduction
 
 _HEAD_BYTES: Final = LENGTH.size + 1  # a packet's length and kind
 _URGENT_MAX: Final = 10_000  # packets that may wait for one node whatever the bytes of their sender

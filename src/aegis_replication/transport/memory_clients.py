@@ -4,11 +4,7 @@ import asyncio
 
 import msgspec
 
-from aegis_replication.errors import LimitExceeded, Refused, Unavailable
-from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
-from aegis_replication.transport.client_connection import OnLost, OnReplies
-from aegis_replication.transport.handshake import client_mismatch
-from aegis_replication.wire import (
+from aegis_replication._core.protocol.wire import (
     OK,
     PING,
     REPORTS_ORIGIN,
@@ -19,6 +15,10 @@ from aegis_replication.wire import (
     encode_reply,
     split_packets,
 )
+from aegis_replication.errors import LimitExceeded, Refused, Unavailable
+from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
+from aegis_replication.transport.client_connection import OnLost, OnReplies
+from aegis_replication.transport.handshake import client_mismatch
 
 
 class MemoryClientPort:

@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from aegis_replication._core.protocol.wire import LENGTH, Hello, split_packets
 from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.transport.handshake import take_hello
-from aegis_replication.wire import LENGTH, Hello, split_packets
 
 MALFORMED: Final = (ProtocolError, LimitExceeded)
 """What bytes that aren't the protocol raise while they are taken apart. The connection is closed then."""

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import TypeVar, cast
 
-from aegis_replication.forks import in_children, let_go
+from aegis_replication._base.forks import in_children, let_go
 
 T = TypeVar("T")
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._core.protocol.wire import REPORTS_ORIGIN, Hello, encode_origin_notice
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
 from aegis_replication.transport.base import ClientHandler, Origin
 from aegis_replication.transport.handshake import fit_hello
@@ -17,7 +18,6 @@ from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import descriptors_max, wait_for_event
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import subject_error_of, with_tls
-from aegis_replication.wire import REPORTS_ORIGIN, Hello, encode_origin_notice
 
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
 # Strangers can hold so many more: clients that wait for their refusal, callers of the port for peers, and of HTTP.

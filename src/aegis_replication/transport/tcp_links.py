@@ -10,20 +10,20 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.histogram import Histogram
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import LENGTH, PIECE, PIECE_BYTES, Hello, choose_version
 from aegis_replication.errors import ProtocolError, Refused
-from aegis_replication.histogram import Histogram
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.addresses import is_loopback, parse_address
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS, DialedPeer
 from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
 from aegis_replication.transport.kinds import TransportKind, is_grpc
+from aegis_replication.transport.peer_addresses import Whereabouts
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import socket_error, wait_for_event
 from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.whereabouts import Whereabouts
-from aegis_replication.wire import LENGTH, PIECE, PIECE_BYTES, Hello, choose_version
 
 BACKOFF_FIRST_SECONDS: Final = 0.02
 BACKOFF_MAX_SECONDS: Final = 1.0

@@ -10,10 +10,17 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.consensus.introduction import Introduction
+from aegis_replication._base.histogram import Histogram
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol.wire import (
+    REFUSED_AS_SECOND,
+    REFUSED_FOR_GOOD,
+    SECOND_PROCESS,
+    Hello,
+    with_introduction,
+)
 from aegis_replication.errors import ConfigError
-from aegis_replication.histogram import Histogram
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.accepted_peer import AcceptedPeer
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler
@@ -26,7 +33,6 @@ from aegis_replication.transport.sockets import first_of_busiest, wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import with_tls
-from aegis_replication.wire import REFUSED_AS_SECOND, REFUSED_FOR_GOOD, SECOND_PROCESS, Hello, with_introduction
 
 UNIDENTIFIED_MAX: Final = 64  # connections that haven't shaken hands yet
 

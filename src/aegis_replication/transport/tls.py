@@ -11,8 +11,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import ConfigError
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.credential_files import openssl_path
 from aegis_replication.transport.reporting import LOG
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Refused
-from aegis_replication.ids import NodeId
 from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason

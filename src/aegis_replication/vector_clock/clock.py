@@ -4,7 +4,7 @@ import enum
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self
 
-from aegis_replication.arguments import several, whole_number
+from aegis_replication._base.arguments import several, whole_number
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count, from_json, pack, to_json, unpack
 

@@ -5,7 +5,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from aegis_replication.arguments import plain_value, whole_number
+from aegis_replication._base.arguments import plain_value, whole_number
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, UndecodableBytes
 
 FORMAT_VERSION: Final = 1

@@ -4,7 +4,7 @@ import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
-from aegis_replication.arguments import several
+from aegis_replication._base.arguments import several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import VectorClock
 from aegis_replication.vector_clock.codec import actor_id, count, from_json, pack, to_json, unpack

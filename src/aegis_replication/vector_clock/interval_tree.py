@@ -2,7 +2,7 @@
 
 from typing import Any, Self, TypeAlias
 
-from aegis_replication.arguments import whole_number
+from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import Ordering
 from aegis_replication.vector_clock.codec import COUNT_MAX, from_json, pack, to_json, unpack

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_replication.arguments import plain_value, real_number, whole_number
+from aegis_replication._base.arguments import plain_value, real_number, whole_number
 from aegis_replication.errors import UnencodableValue
 from aegis_replication.vector_clock.codec import is_unicode
 

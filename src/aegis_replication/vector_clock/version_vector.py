@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self, TypeAlias
 
-from aegis_replication.arguments import several, whole_number
+from aegis_replication._base.arguments import several, whole_number
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import runs as run_sets
 from aegis_replication.vector_clock.clock import Ordering, VectorClock, counts_of

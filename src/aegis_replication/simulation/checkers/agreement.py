@@ -2,8 +2,9 @@
 
 from zlib import crc32
 
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.consensus.messages import (
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.messages import (
     ComparisonMessage,
     EntryFound,
     Message,
@@ -11,11 +12,10 @@ from aegis_replication.consensus.messages import (
     RequestVote,
     VoteReply,
 )
-from aegis_replication.consensus.quorum import is_supported
-from aegis_replication.engine.effects import RoleChanged
-from aegis_replication.engine.replica import Replica
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.replica.effects import RoleChanged
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING, Entry, EntryId, LogWrite
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 

@@ -2,11 +2,11 @@
 
 from collections import defaultdict
 
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.consensus.quorum import is_supported
-from aegis_replication.consensus.raft import Raft
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication.shard.catalog import Catalog
 
 

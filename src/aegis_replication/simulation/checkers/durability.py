@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from aegis_replication.consensus.messages import (
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
     Message,
@@ -18,7 +19,6 @@ from aegis_replication.consensus.messages import (
     VoteReply,
 )
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 
 

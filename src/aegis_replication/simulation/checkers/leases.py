@@ -3,9 +3,9 @@
 from bisect import bisect_left
 from collections.abc import Mapping
 
-from aegis_replication.engine.effects import RoleChanged
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import LogIndex, NodeId
 from aegis_replication.simulation.host import Host
 
 

@@ -1,8 +1,8 @@
 """Reads of level "one": a node never shows less than it could show before, also after its restart."""
 
-from aegis_replication.engine.replica import Replica
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import LogIndex, NodeId
 
 
 class LevelsChecker:

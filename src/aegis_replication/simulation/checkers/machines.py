@@ -6,8 +6,8 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import GroupId, LogIndex, NodeId
 from aegis_replication.log import Entry, EntryId
 from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, SessionModel, plain
 from aegis_replication.state_machine.base import (

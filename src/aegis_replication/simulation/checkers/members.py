@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from aegis_replication.consensus.configuration import Configuration, decode_configuration
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.messages import ComparisonMessage, EntriesWanted, Message, TimeoutNow
-from aegis_replication.consensus.repair import FORMAT_NEEDED
-from aegis_replication.engine.replica import Replica
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import ComparisonMessage, EntriesWanted, Message, TimeoutNow
+from aegis_replication._core.consensus.repair import FORMAT_NEEDED
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import FORMAT_HIGHEST, Kind, LogWrite
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from aegis_replication._core.protocol.wire import INVALID, NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED
 from aegis_replication.log import Entry
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.base import Failure
-from aegis_replication.wire import INVALID, NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED
 
 _encode = msgspec.msgpack.Encoder().encode
 _plain = msgspec.msgpack.Decoder().decode

@@ -6,7 +6,7 @@ The counter only counts up by one. Each element is added once, and removed only 
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aegis_replication.objects.marks import Marks
+from aegis_replication._core.objects.version_vectors import Marks
 
 COUNTER: Final = ("counter", "PNCounter")
 SET: Final = ("set", "ORSet")

@@ -1,9 +1,9 @@
 """Does time go on in the stamps of a leader's entries, however its wall clock is set?"""
 
-from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.stamps import LEAP_MS, SLOWED
+from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.stamps import LEAP_MS, SLOWED
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import LogIndex, NodeId, Term
 from aegis_replication.log import Kind
 
 _SMALL_LEAPS = 5

@@ -10,12 +10,9 @@ from typing import Any, ClassVar, TypeAlias
 
 import msgspec
 
-from aegis_replication.errors import InvariantBroken
-from aegis_replication.shard.map import token_of
-from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
-from aegis_replication.state_machine import commands as ask
-from aegis_replication.state_machine.splitting import Outdated, Release, Split
-from aegis_replication.state_machine.two_phase import (
+from aegis_replication._core.protocol.wire import OUTDATED, REFUSED
+from aegis_replication._core.sharding.shard_machine import Outdated, Release, Split
+from aegis_replication._core.transactions.commands import (
     Commit,
     Decide,
     Forget,
@@ -25,7 +22,10 @@ from aegis_replication.state_machine.two_phase import (
     format_id,
     place_of,
 )
-from aegis_replication.wire import OUTDATED, REFUSED
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.shard.map import token_of
+from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
+from aegis_replication.state_machine import commands as ask
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from aegis_replication.consensus.messages import InstallSnapshot, Message
-from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.snapshot_sending import WINDOW_CHUNKS
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.messages import InstallSnapshot, Message
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS
 from aegis_replication.errors import CorruptRecord, InvariantBroken
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import SnapshotMeta
 
 

@@ -5,12 +5,12 @@ from typing import Any, ClassVar, Union
 
 import msgspec
 
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.protocol.wire import INVALID
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import LogIndex
 from aegis_replication.log import Entry
 from aegis_replication.simulation.checkers.model import Answer, SessionModel, failure, plain
-from aegis_replication.state_machine.user_machine import UserMachine
-from aegis_replication.wire import INVALID
+from aegis_replication.state_machine._user.machine import UserMachine
 
 
 class Query(msgspec.Struct, frozen=True):

@@ -1,6 +1,7 @@
 """Mutants: known bugs that simulated runs must find, built from outside into production code that has no switch."""
 
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.simulation.mutants.backpressure import PRESSURE
 from aegis_replication.simulation.mutants.comparison import COMPARISON
 from aegis_replication.simulation.mutants.consensus import CONSENSUS
 from aegis_replication.simulation.mutants.machine import MACHINE
@@ -9,7 +10,6 @@ from aegis_replication.simulation.mutants.mutant import Mutant
 from aegis_replication.simulation.mutants.objects import OBJECTS
 from aegis_replication.simulation.mutants.offline import OFFLINE
 from aegis_replication.simulation.mutants.own_state import OWN_STATE
-from aegis_replication.simulation.mutants.pressure import PRESSURE
 from aegis_replication.simulation.mutants.reads import READS
 from aegis_replication.simulation.mutants.shards import SHARDS
 from aegis_replication.simulation.mutants.splits import SPLITS

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from aegis_replication.engine.comparison import Comparison, StateComparison
-from aegis_replication.engine.effects import Effects
-from aegis_replication.ids import LogIndex, NodeId
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.replica.comparison import Comparison, StateComparison
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 

@@ -5,23 +5,23 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.consensus import candidate, quorum, voting
-from aegis_replication.consensus.contact import Contact
-from aegis_replication.consensus.durability import PersistentState
-from aegis_replication.consensus.follower import Follower
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.messages import AppendEntries, AppendReply, InstallSnapshot, Message
-from aegis_replication.consensus.output import Output
-from aegis_replication.consensus.progress import Progress
-from aegis_replication.consensus.raft import Raft
-from aegis_replication.consensus.transition import FOLLOWER, Transition
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.events import ChunkStored
-from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.restoring import load_snapshot
-from aegis_replication.engine.snapshot_flow import SnapshotFlow
-from aegis_replication.ids import LogIndex, NodeId
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus import candidate, quorum, voting
+from aegis_replication._core.consensus.contact import Contact
+from aegis_replication._core.consensus.durability import PersistentState
+from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, InstallSnapshot, Message
+from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.consensus.transition import FOLLOWER, Transition
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import ChunkStored
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.restoring import load_snapshot
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication.log import Entry, EntryId, ReplicatedLog, SnapshotMeta
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 

@@ -5,23 +5,23 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication.consensus import leader as leading
-from aegis_replication.consensus import membership as changing
-from aegis_replication.consensus import quorum, voting
-from aegis_replication.consensus.changes import MemberChange
-from aegis_replication.consensus.configuration import Configuration, ConfigurationStack
-from aegis_replication.consensus.durability import PersistentState
-from aegis_replication.consensus.founding import Founding
-from aegis_replication.consensus.handover import Handover
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.membership import Membership
-from aegis_replication.consensus.progress import Progress
-from aegis_replication.consensus.replica_state import ReplicaState
-from aegis_replication.consensus.transition import Transition
-from aegis_replication.engine.commands import Commands
-from aegis_replication.engine.engine import ReplicationEngine
-from aegis_replication.ids import LogIndex, NodeId
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus import leader as leading
+from aegis_replication._core.consensus import membership as changing
+from aegis_replication._core.consensus import quorum, voting
+from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
+from aegis_replication._core.consensus.durability import PersistentState
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.leadership_transfer import Handover
+from aegis_replication._core.consensus.membership import Membership
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.transition import Transition
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.replica.commands import Commands
 from aegis_replication.log import HardState, ReplicatedLog
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from typing import Any
 
-from aegis_replication.engine.engine import ReplicationEngine
-from aegis_replication.engine.objects.clients import Clients
-from aegis_replication.engine.objects.gossip import Gossip, _Fetch
-from aegis_replication.engine.objects.own_log import OwnLog
-from aegis_replication.engine.objects.service import ObjectService
-from aegis_replication.engine.objects.waits import Waits
-from aegis_replication.objects import methods
-from aegis_replication.objects.history import History
-from aegis_replication.objects.store import ObjectStore, _Frozen
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.objects import methods
+from aegis_replication._core.objects.history import History
+from aegis_replication._core.objects.service.clients import Clients
+from aegis_replication._core.objects.service.gossip import Gossip, _Fetch
+from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.service import ObjectService
+from aegis_replication._core.objects.service.waits import Waits
+from aegis_replication._core.objects.store import ObjectStore, _Frozen
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 from aegis_replication.storage.directory import DirectoryStorage
 

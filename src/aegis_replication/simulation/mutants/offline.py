@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.engine.backups import Backups
-from aegis_replication.engine.commands import Commands
-from aegis_replication.engine.shards.backups import FrozenGroup
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.replica.backups import Backups
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.sharding.backups import FrozenGroup
+from aegis_replication._server.offline import recovering, restoring, shard_states
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
-from aegis_replication.offline import recovering, restoring, shard_states
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 

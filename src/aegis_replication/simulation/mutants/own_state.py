@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from aegis_replication.engine import replica
-from aegis_replication.engine.restoring import MachineStart, restore_machine
-from aegis_replication.ids import SessionId
+from aegis_replication._base.ids import SessionId
+from aegis_replication._core.replica import replica
+from aegis_replication._core.replica.restoring import MachineStart, restore_machine
 from aegis_replication.log import NOTHING, Entry, RecoveredGroup
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around
 from aegis_replication.state_machine.base import DurableMachine, Steps

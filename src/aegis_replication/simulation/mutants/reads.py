@@ -2,17 +2,18 @@
 
 from typing import Any
 
-from aegis_replication.consensus import lease, voting
-from aegis_replication.consensus.contact import Contact
-from aegis_replication.consensus.follower import Follower
-from aegis_replication.consensus.freshness import Freshness
-from aegis_replication.consensus.leader import Leader
-from aegis_replication.consensus.lease import NEVER, Lease
-from aegis_replication.consensus.messages import ReadIndex, ReadIndexReply
-from aegis_replication.consensus.replica_state import ReplicaState
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.engine import ReplicationEngine
-from aegis_replication.ids import LogIndex, NodeId
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus import leader_lease as lease
+from aegis_replication._core.consensus import voting
+from aegis_replication._core.consensus.contact import Contact
+from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.consensus.freshness import Freshness
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.leader_lease import NEVER, Lease
+from aegis_replication._core.consensus.messages import ReadIndex, ReadIndexReply
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication.log import EntryId
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 

@@ -4,17 +4,17 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication.consensus.raft import Raft
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.shards import steering
-from aegis_replication.engine.shards.engine import ShardedEngine
-from aegis_replication.engine.shards.freeing import Freeing
-from aegis_replication.engine.shards.saved_catalog import SavedCatalog
-from aegis_replication.engine.shards.survey import Survey
-from aegis_replication.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding.catalog_machine import catalog_of
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._core.sharding.freeing import Freeing
+from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
-from aegis_replication.state_machine.catalog import catalog_of
 
 _SHARDS: Final = 4
 
@@ -75,7 +75,7 @@ SHARDS = (
     Mutant(
         "outdated_leader_steers",
         "a shard's leader changes members by an older placement than its log has",
-        (instead(steering, "is_outdated", lambda placement, configuration: False),),
+        (instead(reconciliation, "is_outdated", lambda placement, configuration: False),),
         _SHARDS,
     ),
     Mutant(

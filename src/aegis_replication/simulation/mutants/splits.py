@@ -2,15 +2,15 @@
 
 from typing import Any, Final
 
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.replies import Caller, reply_with
-from aegis_replication.engine.shards import splitter
-from aegis_replication.engine.shards.replica import ShardReplica
-from aegis_replication.engine.shards.saved_catalog import SavedCatalog
+from aegis_replication._core.protocol.replies import Caller, reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.sharding import splitter
+from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._core.sharding.saved_catalog import SavedCatalog
+from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, ShardState, Split
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 from aegis_replication.simulation.mutants.shards import take_applied
 from aegis_replication.state_machine.base import Steps
-from aegis_replication.state_machine.splitting import WAS_SPLIT, ShardState, Split
 
 _SHARDS: Final = 2
 

@@ -1,6 +1,6 @@
 """Mistakes with a wall clock that somebody sets."""
 
-from aegis_replication.engine.stamps import StampClock, SteadyWallClock
+from aegis_replication._core.replica.stamps import StampClock, SteadyWallClock
 from aegis_replication.events import ClockLeapt
 from aegis_replication.simulation.mutants.mutant import Mutant, instead
 

@@ -3,12 +3,12 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from aegis_replication.consensus import repair, voting
-from aegis_replication.consensus.replica_state import ReplicaState
-from aegis_replication.engine import replica
-from aegis_replication.engine.restoring import MachineStart
+from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._core.consensus import repair, voting
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.replica import replica
+from aegis_replication._core.replica.restoring import MachineStart
 from aegis_replication.errors import CorruptRecord, DiskFull
-from aegis_replication.ids import GroupId, LogIndex
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup, ReplicatedLog
 from aegis_replication.log.damage import Stage
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead

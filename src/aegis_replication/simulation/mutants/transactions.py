@@ -3,24 +3,24 @@
 from collections.abc import Iterator
 from typing import Any
 
-from aegis_replication.cross_shard import settling
-from aegis_replication.cross_shard.coordinator import Coordinator
-from aegis_replication.engine.shards import admission
-from aegis_replication.engine.shards.settler import Settler
-from aegis_replication.engine.waits import LockWaits, Waiter
+from aegis_replication._core.sharding import admission
+from aegis_replication._core.sharding.resolver import Settler
+from aegis_replication._core.transactions import resolution
+from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
+from aegis_replication._core.transactions.coordinator import Coordinator
+from aegis_replication._core.transactions.intents import Intent, Intents
+from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
+from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.log import Entry
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.simulation.shards.tellers import Teller
+from aegis_replication.simulation.shards.transaction_clients import Teller
 from aegis_replication.simulation.workload import Pending
+from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.intents import Intent, Intents
 from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.member_programs import MemberPrograms
 from aegis_replication.state_machine.message import Footprint
-from aegis_replication.state_machine.participant import Participant
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
-from aegis_replication.state_machine.two_phase import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
 
 
 def _hold_only_writes(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
@@ -68,9 +68,11 @@ def _decide_by_session(apply_in_steps: Any, machine: SessionMachine, entry: Entr
     return results
 
 
-def _end_with_abort(end: Any, coordinator: Coordinator) -> list[settling.Step]:
+def _end_with_abort(end: Any, coordinator: Coordinator) -> list[resolution.Step]:
     """Tell the shards "aborted" instead of asking the anchor."""
-    return [settling.tell(*step.item, is_committed=False) if step.kind is Decide else step for step in end(coordinator)]
+    return [
+        resolution.tell(*step.item, is_committed=False) if step.kind is Decide else step for step in end(coordinator)
+    ]
 
 
 def _forget_at_first(machine: Participant, command: Forget) -> None:

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.events import ChunkStored
-from aegis_replication.engine.snapshot_flow import SnapshotFlow
-from aegis_replication.engine.snapshot_sending import SnapshotSending, _Transfer
-from aegis_replication.ids import GroupId
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import ChunkStored
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication._core.replica.snapshot_sending import SnapshotSending, _Transfer
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 from aegis_replication.state_machine.frozen_map import FrozenMap

@@ -5,14 +5,14 @@ from itertools import count
 from random import Random
 from typing import Any, Final, Literal, TypeAlias
 
-from aegis_replication import wire
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.methods import COUNTING, Call, Path, encode_call
+from aegis_replication._core.objects.requests import Changing, Open, Query, Reading, Update, Wait
+from aegis_replication._core.objects.store import ObjectId
+from aegis_replication._core.objects.values import unpack
+from aegis_replication._core.objects.version_vectors import Marks, advance
+from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import NodeId
-from aegis_replication.objects.marks import Marks, advance
-from aegis_replication.objects.methods import COUNTING, Call, Path, encode_call
-from aegis_replication.objects.requests import Changing, Open, Query, Reading, Update, Wait
-from aegis_replication.objects.store import ObjectId
-from aegis_replication.objects.values import unpack
 from aegis_replication.simulation.checkers.objects import COUNTER, SET, SessionView, Tally
 from aegis_replication.simulation.objects.cluster import ObjectCluster
 

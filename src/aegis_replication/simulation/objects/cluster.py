@@ -8,22 +8,22 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication import wire
-from aegis_replication.consensus.config import RaftConfig
-from aegis_replication.engine.engine import ReplicationEngine
-from aegis_replication.engine.objects.own_log import ReadPieces
-from aegis_replication.engine.objects.service import ObjectService
+from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.objects.records import Work
+from aegis_replication._core.objects.requests import Changing, Reading
+from aegis_replication._core.objects.service.own_log import ReadPieces
+from aegis_replication._core.objects.service.service import ObjectService
+from aegis_replication._core.objects.store import ObjectLimits
+from aegis_replication._core.objects.version_vectors import Marks, advance, covers
+from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication.log import RecoveredGroup
-from aegis_replication.objects.marks import Marks, advance, covers
-from aegis_replication.objects.records import Work
-from aegis_replication.objects.requests import Changing, Reading
-from aegis_replication.objects.store import ObjectLimits
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.objects.watch import ObjectWatch
+from aegis_replication.simulation.objects.invariants import ObjectWatch
 
 _CONFIG: Final = RaftConfig(election_timeout=(300_000, 600_000), heartbeat_interval=100)
 

@@ -3,10 +3,10 @@
 from random import Random
 from typing import Final
 
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.store import ObjectLimits
+from aegis_replication._core.objects.version_vectors import covers
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import NodeId
-from aegis_replication.objects.marks import covers
-from aegis_replication.objects.store import ObjectLimits
 from aegis_replication.simulation.checkers.objects import COUNTER, SET, Tally
 from aegis_replication.simulation.disk import DiskSpeed, Losing, SimulatedDisk
 from aegis_replication.simulation.network import Weather

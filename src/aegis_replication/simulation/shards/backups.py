@@ -6,9 +6,9 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication import wire
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication.shard import backups as ask
 from aegis_replication.simulation.operator import Operator
 from aegis_replication.simulation.shards.cluster import ShardedCluster

@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication import wire
-from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication.management import decode_routes
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import decode_routes
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload, Pending
 from aegis_replication.state_machine.commands import GetMany

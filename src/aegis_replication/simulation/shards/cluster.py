@@ -5,29 +5,29 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication import wire
-from aegis_replication.consensus.changes import AddLearner
-from aegis_replication.consensus.configuration import Configuration
-from aegis_replication.engine.shards.specs import ShardOptions
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.changes import AddLearner
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import ManagementRequest, encode_management
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication.management import ManagementRequest, encode_management
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, Sharding
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.shard.planning import Site, place
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster_state import describe_hosts, running
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Question
 from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost
-from aegis_replication.simulation.shards.watch import ShardWatch
-from aegis_replication.simulation.standing import describe_hosts, running
+from aegis_replication.simulation.shards.invariants import ShardWatch
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.catalog import shard_machine
-from aegis_replication.state_machine.splitting import shard_state_of
 from aegis_replication.storage.base import FORMAT_SHARDED
 
 _CHUNK_BYTES: Final = 500

@@ -4,17 +4,17 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final
 
-from aegis_replication.consensus.changes import Remove
-from aegis_replication.consensus.quorum import is_supported
-from aegis_replication.ids import NodeId
-from aegis_replication.management import MoveReplica, Rebalance, SetNodeState, SplitShard
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.changes import Remove
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.protocol.management import MoveReplica, Rebalance, SetNodeState, SplitShard
+from aegis_replication.simulation.bit_rot import Rot
 from aegis_replication.simulation.clock import Agenda
+from aegis_replication.simulation.cluster_state import holding, running
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, Task, Wish
-from aegis_replication.simulation.rot import Rot
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
-from aegis_replication.simulation.shards.watch import Step
-from aegis_replication.simulation.standing import holding, running
+from aegis_replication.simulation.shards.invariants import Step
 
 _NODES_MAX: Final = 7
 

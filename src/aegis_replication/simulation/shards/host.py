@@ -5,19 +5,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aegis_replication.consensus.founding import Founding
-from aegis_replication.consensus.introduction import Introduction
-from aegis_replication.engine.effects import Effects
-from aegis_replication.engine.replica import Replica
-from aegis_replication.engine.shards.engine import ShardedEngine
-from aegis_replication.engine.shards.specs import ShardOptions
-from aegis_replication.engine.spec import GroupSpec
-from aegis_replication.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.log import RecoveredGroup
 from aegis_replication.simulation.checkers.machines import WatchedMachine
 from aegis_replication.simulation.host import Host
+from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.member_programs import MemberPrograms
 
 
 class WatchedEngine(ShardedEngine):

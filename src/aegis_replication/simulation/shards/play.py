@@ -5,19 +5,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from aegis_replication.consensus.lease import CLOCK_ERROR
-from aegis_replication.engine.spec import ReplicaLimits
+from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR
+from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
 from aegis_replication.simulation import clocks, transfers
 from aegis_replication.simulation.clocks import ClockPlan, elsewhere
+from aegis_replication.simulation.cluster_state import describe_hosts
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.faults import Nemesis
 from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster
-from aegis_replication.simulation.standing import describe_hosts
 from aegis_replication.simulation.subject import Subject
 from aegis_replication.simulation.transfers import TransferPlan
 

@@ -4,12 +4,12 @@ from typing import Final
 
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.simulation.checkers.transactions import Ledger
-from aegis_replication.simulation.shards import tellers, upgrades
+from aegis_replication.simulation.shards import transaction_clients, upgrades
 from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.play import ShardedPlay
-from aegis_replication.simulation.shards.tellers import Teller, check_sum
+from aegis_replication.simulation.shards.transaction_clients import Teller, check_sum
 
-TRANSACTIONS_COUNTED: Final = (*tellers.COUNTED, *upgrades.COUNTED)
+TRANSACTIONS_COUNTED: Final = (*transaction_clients.COUNTED, *upgrades.COUNTED)
 """The kinds of faults that only runs with transactions count."""
 
 SHARDS: Final = 3

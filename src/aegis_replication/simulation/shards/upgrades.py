@@ -7,16 +7,16 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.errors import InvalidCommand, InvariantBroken
-from aegis_replication.ids import GroupId, NodeId
 from aegis_replication.log import Entry
 from aegis_replication.simulation.checkers.machines import WatchedMachine
 from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine, Steps
-from aegis_replication.state_machine.catalog import shard_machine
 from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.member_programs import describe_commands
 from aegis_replication.state_machine.sessions import SessionMachine
 
 COUNTED: Final = ("node_upgraded",)

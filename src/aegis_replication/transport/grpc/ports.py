@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from aegis_replication.ids import NodeId
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import Hello
 from aegis_replication.transport.accepted_client import AcceptedClient
 from aegis_replication.transport.accepted_peer import AcceptedPeer
 from aegis_replication.transport.base import ClientHandler, PeerHandler
@@ -14,7 +15,6 @@ from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
 from aegis_replication.transport.tls import node_mismatch
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
-from aegis_replication.wire import Hello
 
 
 class GrpcPeerTransport(TcpPeerTransport):

@@ -5,7 +5,7 @@ import secrets
 import socket
 from typing import Final
 
-from aegis_replication.forks import hold_socket, in_children
+from aegis_replication._base.forks import hold_socket, in_children
 from aegis_replication.transport.sockets import as_transport, close_copy
 
 BUFFER_BYTES: Final = 64 * 1024  # that wait for one connection, above which nothing is read from the other

@@ -1,0 +1,322 @@
+"""The import paths of earlier releases, and the finder that serves them.
+
+An old module path gives the same module object as its new path. An old package is a stand-in that forwards attribute
+lookups, because its modules may now lie in several packages. New code uses neither.
+"""
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+_PREFIX: Final = "aegis_replication."
+
+
+class AliasImporter:
+    """The finder and loader of the paths in MOVED_PACKAGES and MOVED_MODULES."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return a spec if `name` is an old path, else None."""
+        old = name.removeprefix(_PREFIX)
+        if old == name or not is_moved(old):
+            return None
+        return ModuleSpec(name, self, is_package=old in MOVED_PACKAGES)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let the import system create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Make `module` the stand-in of an old package, or replace it with the moved module."""
+        old = module.__name__.removeprefix(_PREFIX)
+        if old in MOVED_PACKAGES:
+            vars(module)["__getattr__"] = partial(_package_attribute, old)
+        else:
+            sys.modules[module.__name__] = import_module(_PREFIX + MOVED_MODULES[old])
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code of a moved module, for `python -m`."""
+        from importlib.util import find_spec
+
+        spec: Any = find_spec(_PREFIX + MOVED_MODULES[name.removeprefix(_PREFIX)])
+        code: CodeType = spec.loader.get_code(spec.name)
+        return code
+
+
+def install() -> None:
+    """Put the finder first, so that a leftover `__pycache__` of an old package isn't taken for a namespace package."""
+    sys.meta_path.insert(0, AliasImporter())
+
+
+def is_moved(path: str) -> bool:
+    """Return whether `path`, relative to the root package, is an old path."""
+    return path in MOVED_MODULES or path in MOVED_PACKAGES
+
+
+def _package_attribute(package: str, name: str) -> Any:
+    if is_moved(f"{package}.{name}"):
+        return import_module(f"{_PREFIX}{package}.{name}")
+    return getattr(import_module(_PREFIX + MOVED_PACKAGES[package]), name)
+
+
+MOVED_PACKAGES: Final = {
+    "admin_http": "_server.http",
+    "bench": "_tools.bench",
+    "client": "_client",
+    "consensus": "_core.consensus",
+    "cross_shard": "_core.transactions",
+    "demo": "_tools.demo",
+    "engine": "_core.engine",
+    "engine.objects": "_core.objects.service",
+    "engine.shards": "_core.sharding",
+    "node": "_server.node",
+    "objects": "_core.objects",
+    "observability": "_server.observability",
+    "offline": "_server.offline",
+    "security": "_core.auth",
+    "verify": "_tools.verify",
+}
+
+MOVED_MODULES: Final = {
+    "access": "_core.auth.rules",
+    "admin": "_core.protocol.admin",
+    "admin_http.answer": "_server.http.answer",
+    "admin_http.connection": "_server.http.connection",
+    "admin_http.figures": "_server.http.port_metrics",
+    "admin_http.metrics": "_server.http.metrics",
+    "admin_http.pages": "_server.http.pages",
+    "admin_http.port": "_server.http.port",
+    "arguments": "_base.arguments",
+    "assembly": "_server.assembly",
+    "atomic_commit": "_core.transactions.atomic_commit",
+    "bench.api_load": "_tools.bench.api_load",
+    "bench.crowd": "_tools.bench.crowd",
+    "bench.failover": "_tools.bench.failover",
+    "bench.kv": "_tools.bench.kv",
+    "bench.leaders": "_tools.bench.leaders",
+    "bench.load": "_tools.bench.load",
+    "bench.shards": "_tools.bench.shards",
+    "certificates": "transport.certificates",
+    "cli.endings": "cli.exit_codes",
+    "client.arguments": "_client.arguments",
+    "client.backup": "_client.admin.backup",
+    "client.batch": "_client.batch",
+    "client.calls": "_client.rpc.calls",
+    "client.client": "_client.client",
+    "client.commits": "_client.transactions.commits",
+    "client.endpoints": "_client.rpc.endpoints",
+    "client.exchange": "_client.rpc.exchange",
+    "client.groups": "_client.rpc.groups",
+    "client.layouts": "_client.sharding.layouts",
+    "client.leadership": "_client.rpc.leadership",
+    "client.levels": "_client.rpc.levels",
+    "client.links": "_client.rpc.links",
+    "client.local_ports": "_client.rpc.local_ports",
+    "client.locators": "_client.rpc.locators",
+    "client.machines": "_client.machines",
+    "client.members": "_client.admin.members",
+    "client.merging": "_client.sharding.merging",
+    "client.object_calls": "_client.objects.calls",
+    "client.object_transfers": "_client.objects.transfers",
+    "client.objects": "_client.objects.handle",
+    "client.patience": "_client.rpc.timeouts",
+    "client.replicas": "_client.rpc.replicas",
+    "client.router": "_client.rpc.router",
+    "client.routes": "_client.rpc.routes",
+    "client.session": "_client.rpc.session",
+    "client.settlements": "_client.transactions.resolution",
+    "client.shard_backup": "_client.admin.shard_backup",
+    "client.shards": "_client.sharding.shards",
+    "client.tokens": "_client.rpc.tokens",
+    "client.transactions": "_client.transactions.transaction",
+    "client.unknown_writes": "_client.rpc.unknown_writes",
+    "client.unsettled": "_client.transactions.unresolved",
+    "client.users": "_client.admin.users",
+    "client.writer": "_client.rpc.writer",
+    "consensus.candidate": "_core.consensus.candidate",
+    "consensus.changes": "_core.consensus.changes",
+    "consensus.compaction": "_core.consensus.compaction",
+    "consensus.config": "_core.consensus.config",
+    "consensus.configuration": "_core.consensus.configuration",
+    "consensus.contact": "_core.consensus.contact",
+    "consensus.durability": "_core.consensus.durability",
+    "consensus.follower": "_core.consensus.follower",
+    "consensus.founding": "_core.consensus.bootstrap",
+    "consensus.freshness": "_core.consensus.freshness",
+    "consensus.handover": "_core.consensus.leadership_transfer",
+    "consensus.introduction": "_core.consensus.peer_info",
+    "consensus.invariants": "_core.consensus.invariants",
+    "consensus.leader": "_core.consensus.leader",
+    "consensus.lease": "_core.consensus.leader_lease",
+    "consensus.membership": "_core.consensus.membership",
+    "consensus.messages": "_core.consensus.messages",
+    "consensus.node": "_core.consensus.raft",
+    "consensus.output": "_core.consensus.output",
+    "consensus.progress": "_core.consensus.progress",
+    "consensus.quorum": "_core.consensus.quorum",
+    "consensus.raft": "_core.consensus.raft",
+    "consensus.reads": "_core.consensus.reads",
+    "consensus.recovery": "_core.consensus.recovery",
+    "consensus.repair": "_core.consensus.repair",
+    "consensus.replica_state": "_core.consensus.replica_state",
+    "consensus.replication": "_core.consensus.replication",
+    "consensus.role": "_core.consensus.role",
+    "consensus.transition": "_core.consensus.transition",
+    "consensus.view": "_core.consensus.view",
+    "consensus.voting": "_core.consensus.voting",
+    "cross_shard.coordinator": "_core.transactions.coordinator",
+    "cross_shard.settling": "_core.transactions.resolution",
+    "decoding": "_base.decoding",
+    "demo.check": "_tools.demo.check",
+    "demo.cluster": "_tools.demo.cluster",
+    "demo.control": "_tools.demo.control",
+    "demo.copies": "_tools.demo.copies",
+    "demo.playground": "_tools.demo.playground",
+    "demo.progress": "_tools.demo.progress",
+    "demo.records": "_tools.demo.records",
+    "demo.shard_check": "_tools.demo.shard_check",
+    "demo.watch": "_tools.demo.leader_monitor",
+    "embedded": "_server.embedded",
+    "engine.access_changes": "_core.auth.changes",
+    "engine.administration": "_core.replica.administration",
+    "engine.backups": "_core.replica.backups",
+    "engine.commands": "_core.replica.commands",
+    "engine.comparison": "_core.replica.comparison",
+    "engine.effects": "_core.replica.effects",
+    "engine.engine": "_core.engine.engine",
+    "engine.events": "_core.replica.events",
+    "engine.intake": "_core.replica.intake",
+    "engine.objects.clients": "_core.objects.service.clients",
+    "engine.objects.gossip": "_core.objects.service.gossip",
+    "engine.objects.own_log": "_core.objects.service.own_log",
+    "engine.objects.service": "_core.objects.service.service",
+    "engine.objects.transfers": "_core.objects.service.transfers",
+    "engine.objects.waits": "_core.objects.service.waits",
+    "engine.proposal_counts": "_core.replica.proposal_counts",
+    "engine.reads": "_core.replica.reads",
+    "engine.recorder": "_core.engine.recorder",
+    "engine.replica": "_core.replica.replica",
+    "engine.replies": "_core.protocol.replies",
+    "engine.restoring": "_core.replica.restoring",
+    "engine.shards.admission": "_core.sharding.admission",
+    "engine.shards.backups": "_core.sharding.backups",
+    "engine.shards.decisions": "_core.sharding.decisions",
+    "engine.shards.engine": "_core.sharding.engine",
+    "engine.shards.freeing": "_core.sharding.freeing",
+    "engine.shards.gathering": "_core.sharding.batching",
+    "engine.shards.manager": "_core.sharding.manager",
+    "engine.shards.orders": "_core.sharding.orders",
+    "engine.shards.overview": "_core.sharding.overview",
+    "engine.shards.replica": "_core.sharding.replica",
+    "engine.shards.requests": "_core.sharding.requests",
+    "engine.shards.saved_catalog": "_core.sharding.saved_catalog",
+    "engine.shards.settler": "_core.sharding.resolver",
+    "engine.shards.specs": "_core.sharding.specs",
+    "engine.shards.splits": "_core.sharding.splits",
+    "engine.shards.splitter": "_core.sharding.splitter",
+    "engine.shards.steering": "_core.sharding.reconciliation",
+    "engine.shards.survey": "_core.sharding.node_reports",
+    "engine.shards.weighing": "_core.sharding.sizing",
+    "engine.snapshot_flow": "_core.replica.snapshot_flow",
+    "engine.snapshot_policy": "_core.replica.snapshot_policy",
+    "engine.snapshot_sending": "_core.replica.snapshot_sending",
+    "engine.snapshots": "_core.replica.snapshots",
+    "engine.spec": "_core.replica.spec",
+    "engine.stamps": "_core.replica.stamps",
+    "engine.turn": "_core.engine.turn",
+    "engine.waits": "_core.transactions.lock_waits",
+    "forks": "_base.forks",
+    "histogram": "_base.histogram",
+    "ids": "_base.ids",
+    "joining": "_server.joining",
+    "link_proxy": "_tools.harness.link_proxy",
+    "local": "_server.local",
+    "loop_thread": "_base.loop_thread",
+    "management": "_core.protocol.management",
+    "node.audit": "_server.node.audit",
+    "node.backup_work": "_server.node.backup_work",
+    "node.beginning": "_server.node.startup",
+    "node.catalog_news": "_server.node.catalog_notifications",
+    "node.client_ports": "_server.node.client_ports",
+    "node.clock": "_base.clock",
+    "node.cluster_kind": "_server.node.cluster_kind",
+    "node.drain": "_server.node.drain",
+    "node.event_streams": "_server.node.event_streams",
+    "node.failures": "_server.node.failures",
+    "node.figures": "_server.node.metrics",
+    "node.guard": "_server.node.guard",
+    "node.log_work": "_server.node.log_work",
+    "node.news": "_server.node.notifications",
+    "node.node": "_server.node.node",
+    "node.probes": "_server.node.probes",
+    "node.snapshot_work": "_server.node.snapshot_work",
+    "node.turn_host": "_server.node.turn_host",
+    "node.turn_timer": "_server.node.turn_timer",
+    "objects.export": "_core.objects.export",
+    "objects.history": "_core.objects.history",
+    "objects.marks": "_core.objects.version_vectors",
+    "objects.methods": "_core.objects.methods",
+    "objects.records": "_core.objects.records",
+    "objects.requests": "_core.objects.requests",
+    "objects.store": "_core.objects.store",
+    "objects.values": "_core.objects.values",
+    "observability.logs": "_server.observability.logs",
+    "observability.metrics": "_server.observability.metrics",
+    "observability.rows": "_server.observability.rows",
+    "observability.versions": "_server.observability.versions",
+    "observability.writing": "_server.observability.writing",
+    "offline.recovering": "_server.offline.recovering",
+    "offline.recovering_shards": "_server.offline.recovering_shards",
+    "offline.refounding": "_server.offline.bootstrap",
+    "offline.restoring": "_server.offline.restoring",
+    "offline.setting_aside": "_server.offline.quarantine",
+    "offline.shard_states": "_server.offline.shard_states",
+    "offline.survivors": "_server.offline.survivors",
+    "processes": "_tools.harness.processes",
+    "security.permissions": "_core.auth.permissions",
+    "security.rights": "_core.auth.rights",
+    "simulation.checkers.pressure": "simulation.checkers.backpressure",
+    "simulation.checkers.watch": "simulation.checkers.invariants",
+    "simulation.echoes": "simulation.stale_acks",
+    "simulation.last_resort": "simulation.disaster_recovery",
+    "simulation.mutants.pressure": "simulation.mutants.backpressure",
+    "simulation.objects.watch": "simulation.objects.invariants",
+    "simulation.pressure": "simulation.backpressure",
+    "simulation.rot": "simulation.bit_rot",
+    "simulation.shards.tellers": "simulation.shards.transaction_clients",
+    "simulation.shards.watch": "simulation.shards.invariants",
+    "simulation.solitude": "simulation.isolated_leader",
+    "simulation.standing": "simulation.cluster_state",
+    "state_machine.catalog": "_core.sharding.catalog_machine",
+    "state_machine.containers": "state_machine._user.containers",
+    "state_machine.intents": "_core.transactions.intents",
+    "state_machine.journal": "state_machine._user.journal",
+    "state_machine.member_programs": "state_machine._user.member_programs",
+    "state_machine.ordered_sets": "state_machine._user.ordered_sets",
+    "state_machine.participant": "_core.transactions.participant",
+    "state_machine.shapes": "state_machine._user.shapes",
+    "state_machine.splitting": "_core.sharding.shard_machine",
+    "state_machine.two_phase": "_core.transactions.commands",
+    "state_machine.type_forms": "state_machine._user.type_forms",
+    "state_machine.user": "state_machine._user.api",
+    "state_machine.user_machine": "state_machine._user.machine",
+    "storage.mending": "storage.repair",
+    "storage.room": "storage.preallocation",
+    "transport.whereabouts": "transport.peer_addresses",
+    "verify.bank": "_tools.verify.bank",
+    "verify.changes": "_tools.verify.changes",
+    "verify.faulty_node": "_tools.verify.faulty_node",
+    "verify.flood": "_tools.verify.flood",
+    "verify.history": "_tools.verify.history",
+    "verify.judgement": "_tools.verify.judgement",
+    "verify.nemesis": "_tools.verify.nemesis",
+    "verify.objects": "_tools.verify.objects",
+    "verify.plan": "_tools.verify.plan",
+    "verify.register": "_tools.verify.register",
+    "verify.run": "_tools.verify.run",
+    "verify.slow_flush_helper": "_tools.verify.slow_flush_helper",
+    "verify.stalls": "_tools.verify.stalls",
+    "wire": "_core.protocol.wire",
+}

@@ -1,0 +1,165 @@
+"""An event loop in a thread of its own, on which other threads and event loops run coroutines."""
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Final, TypeVar
+
+from aegis_replication._base.forks import belongs_to_parent
+from aegis_replication.errors import OutcomeUnknown, Unavailable
+
+T = TypeVar("T")
+
+ITEMS_AT_A_TIME: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
+
+
+class LoopThread:
+    """An event loop that runs in a thread of its own until `stop`; a program may end without stopping it."""
+
+    def __init__(self, name: str, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
+        self.loop: asyncio.AbstractEventLoop
+        self._name = name
+        self._factory = loop_factory
+        self._process = os.getpid()
+        self._ready = threading.Event()
+        self._stop: asyncio.Event
+        self._thread = threading.Thread()  # replaced by each start
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the thread runs: not after `stop`, in a forked child, or while the interpreter shuts down."""
+        return self._thread.is_alive() and not sys.is_finalizing()
+
+    def start(self) -> None:
+        """Start the thread, and return when its loop runs. It may be started again after `stop`."""
+        if sys.is_finalizing():
+            raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
+        self._ready.clear()
+        self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        self._thread.start()
+        self._ready.wait()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=self._factory) as runner:
+            runner.run(self._live())
+
+    async def _live(self) -> None:
+        """Keep the event loop running until `stop`."""
+        self.loop = asyncio.get_running_loop()
+        self._stop = asyncio.Event()
+        self._ready.set()
+        await self._stop.wait()
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on the loop, and block the calling thread until it is done."""
+        if threading.current_thread() is self._thread:
+            work.close()
+            raise RuntimeError("this would wait for itself: call from another thread, or await the async API here")
+        if not self.is_alive:
+            work.close()
+            if os.getpid() != self._process:
+                raise belongs_to_parent(self._process)
+            raise Unavailable("its thread has ended: open it anew")
+        running = asyncio.run_coroutine_threadsafe(work, self.loop)
+        try:
+            return running.result()
+        except OutcomeUnknown as error:
+            if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
+                error.settler = lambda timeout: self.call(settler(timeout))
+            raise
+        except BaseException:  # Ctrl-C here ends the work there, too
+            running.cancel()
+            raise
+
+    def call_close(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which closes something on the loop; do nothing if the thread isn't alive.
+
+        Finalizers may call this. On the loop's own thread, where the garbage collector may run them, it doesn't wait.
+        """
+        if not self.is_alive:
+            work.close()
+        elif threading.current_thread() is self._thread:
+            asyncio.run_coroutine_threadsafe(work, self.loop)
+        else:
+            self.call(work)
+
+    def call_function(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a plain function on the loop, and return its result."""
+
+        async def there() -> T:
+            return function(*args, **kwargs)
+
+        return self.call(there())
+
+    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        """Yield the items of an asynchronous generator, fetched many at a time.
+
+        If the iterator is dropped early, the event loop closes the generator, so no finalizer waits for the loop.
+        """
+        while taken := self.call(_take_some(items)):
+            yield from taken
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on the loop, and await its result on the caller's loop."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
+
+    def stop(self) -> None:
+        """End the loop, and wait until it has ended."""
+        if self.is_alive:
+            self.loop.call_soon_threadsafe(self._stop.set)
+            self._thread.join()
+
+
+async def _take_some(items: AsyncIterator[T]) -> list[T]:
+    """Return the next items; [] after the last."""
+    taken: list[T] = []
+    async for item in items:
+        taken.append(item)
+        if len(taken) == ITEMS_AT_A_TIME:
+            break
+    return taken
+
+
+_background: LoopThread | None = None
+_background_lock = threading.Lock()
+
+
+def background() -> LoopThread:
+    """Return the thread that all blocking callers of this process share. A forked child starts one of its own."""
+    global _background
+    if _background is not None and (_background.is_alive or sys.is_finalizing()):
+        return _background
+    with _background_lock:
+        if _background is None or not _background.is_alive:
+            thread = LoopThread("aegis-sync")
+            thread.start()
+            _background = thread
+        return _background
+
+
+class CurrentBackground(LoopThread):
+    """Delegates to the `background` thread of the calling process, for clients that also work after a fork."""
+
+    def __init__(self) -> None:
+        super().__init__("aegis-sync")
+        background()  # started now, since the first call may come from an atexit handler, which can't start threads
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on this process's thread, and block until it is done."""
+        return background().call(work)
+
+    def call_close(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which closes something, on this process's thread."""
+        background().call_close(work)
+
+
+def _renew_lock() -> None:
+    """Replace the lock in a forked child, since a thread of the parent may have held it."""
+    global _background_lock
+    _background_lock = threading.Lock()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_renew_lock)

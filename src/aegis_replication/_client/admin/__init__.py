@@ -1,0 +1,1 @@
+"""The administrative calls of a client: members, users and backups."""

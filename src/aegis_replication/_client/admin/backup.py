@@ -1,0 +1,158 @@
+"""Backups of a running cluster: the leader saves a snapshot, and the client copies it in chunks into a file."""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+import msgspec
+
+from aegis_replication import __version__
+from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.arguments import seconds_of
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.router import Router
+from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, encode_admin
+from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
+from aegis_replication.log import EntryId
+from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
+
+BACKUP_SECONDS: Final = 3600.0
+"""The default timeout of a whole backup."""
+
+OnBackup: TypeAlias = Callable[[int, int], None]
+"""Called with the bytes copied so far and the bytes in all. The first falls when the backup has to begin anew."""
+
+_TIMED_OUT: Final = "the backup timed out: give it more time (timeout)"
+_MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
+# Bytes in all, the bytes of this chunk, and the cluster and node that they come from.
+_CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
+
+
+class BackupClient:
+    """The part of a client that takes backups of a running cluster."""
+
+    timeout: float
+    _exchange: Exchange
+    _router: Router
+    _routes: RouteTable
+
+    async def backup(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        overwrite: bool = False,
+        on_progress: OnBackup | None = None,
+        timeout: float = BACKUP_SECONDS,
+    ) -> BackupHead:
+        """Write all data of the cluster to the file at `path`, and return what the file holds.
+
+            head = await db.backup("orders.backup")
+            print(head.cluster, head.snapshot_bytes)
+
+        The backup holds every write that was acknowledged before the call. Reads and writes go on meanwhile. `restore`
+        makes a new cluster of the file.
+
+        * `overwrite=True` replaces a file that is there already. A symbolic link is followed.
+        * `on_progress` is called with the bytes copied so far, and the bytes in all.
+        * `timeout` is for the whole backup, an hour unless given.
+
+        The file appears under its name when it is complete and verified; until then it is called `path`.part. The
+        leader's disk needs room for one snapshot. If another node takes over the leadership meanwhile, or a chunk comes
+        damaged, the backup begins anew by itself.
+
+        A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
+        for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
+        in all are an estimate until the last call of `on_progress`.
+
+        Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
+        at the beginning, within the time that any call of the client may take, or if the whole takes too long.
+        """
+        seconds = seconds_of(timeout)
+        deadline = asyncio.get_running_loop().time() + seconds
+        file = BackupWriter(os.fspath(path), overwrite=overwrite)
+        was_damaged = False
+        try:
+            left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
+            if self._routes.map is not None:
+                return await self._back_up_shards(file, deadline, on_progress)
+            found = self._router.new_call(wire.ADMIN, "make a backup", encode_admin(Members()), left)
+            self._router.send(found)
+            await found.future
+            while True:
+                snapshot = _decode_made(await self._ask_leader("make a backup", b"", deadline))
+                head = await self._copy(snapshot, file, deadline, on_progress)
+                if head is None:
+                    continue
+                try:
+                    await in_thread(file.finish)
+                    return head
+                except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
+                    if was_damaged:
+                        raise StorageError(
+                            f"{path}: what {head.node} saved was damaged twice: look at its disk and at this one"
+                        ) from error
+                    was_damaged = True
+        except BaseException:
+            file.drop()
+            raise
+
+    async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
+        """Write the catalog and all shards to `file`."""
+        from aegis_replication._client.admin.shard_backup import ShardBackup
+
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take()
+        except TimeoutError:
+            raise DeadlineExceeded(_TIMED_OUT) from None
+
+    async def _copy(
+        self, snapshot: EntryId, file: BackupWriter, deadline: float, on_progress: OnBackup | None
+    ) -> BackupHead | None:
+        """Copy the snapshot to `file`. None if the serving node dropped it or no longer leads: begin again."""
+        head: BackupHead | None = None
+        offset = 0
+        while head is None or offset < head.snapshot_bytes:
+            body = wire.encode_backup_read(snapshot, offset)
+            total, data, cluster, node = _decode_chunk(await self._ask_leader("read a backup", body, deadline))
+            if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
+                return None
+            if head is None:
+                now_ms = time.time_ns() // 1_000_000
+                head = BackupHead(cluster, node, DATA_GROUP, snapshot.term, snapshot.index, now_ms, total, __version__)
+                await in_thread(file.begin, head)
+            await in_thread(file.append, data)
+            offset += len(data)
+            if on_progress is not None:
+                on_progress(offset, total)
+        return head
+
+    async def _ask_leader(self, what: str, body: bytes, deadline: float) -> bytes:
+        """Send the leader a BACKUP request, and return the body of its answer."""
+        left = deadline - asyncio.get_running_loop().time()
+        if left <= 0:
+            raise DeadlineExceeded(_TIMED_OUT)
+        call = self._router.new_call(wire.BACKUP, what, body, left)
+        self._router.send(call)
+        return await call.future
+
+
+def _decode_made(body: bytes) -> EntryId:
+    """Return the entry up to which the snapshot goes that the leader has made."""
+    try:
+        return EntryId(*_MADE.decode(body))
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed answer about a backup: {error}") from None
+
+
+def _decode_chunk(body: bytes) -> tuple[int, bytes, str, str]:
+    """Return the snapshot's size, a part of it, and the cluster and node that it comes from."""
+    try:
+        return _CHUNK.decode(body)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed chunk of a backup: {error}") from None

@@ -1,0 +1,255 @@
+"""The calls of a client that tell and change who the members of a cluster are. Each is safe to repeat."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of, seconds_until
+from aegis_replication._client.rpc.router import Router
+from aegis_replication._core.consensus.changes import (
+    AddLearner,
+    Demote,
+    MemberChange,
+    Promote,
+    Remove,
+    Replace,
+    SetAddress,
+)
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import (
+    AdminRequest,
+    Jointly,
+    MemberList,
+    Members,
+    SetLease,
+    Transfer,
+    decode_members,
+    encode_admin,
+)
+from aegis_replication.errors import (
+    AegisError,
+    ChangePending,
+    DeadlineExceeded,
+    InvalidArgument,
+    Refused,
+    UnknownMember,
+)
+from aegis_replication.transport.addresses import parse_address
+
+PAUSE_SECONDS: Final = 0.1  # between two questions whether a change is over, or may begin
+
+OnProgress: TypeAlias = Callable[[MemberList], None]
+"""Called with the members as they are, about every 0.1 s while a change goes on."""
+
+
+class MembersClient:
+    """The part of a client that tells who the members of a cluster are, and adds, removes and replaces them.
+
+    In a sharded cluster the members, their roles and the leader are those of the catalog's group.
+
+    One change is made at a time: a call waits until those before it are over. A call for something that is so already
+    changes nothing, so each may be repeated. Errors of changes:
+
+    * `ChangeRefused`, in one of its forms `WouldLoseQuorum`, `LearnerLags`, `UnknownMember` and `MemberExists`: the
+      change can't be made as asked, and nothing was changed. The message says what to do.
+    * `ChangePending`: other changes went on until the call timed out. Nothing was changed.
+    * `OutcomeUnknown`, `DeadlineExceeded`: the change was begun, and may still come about.
+    * `Refused`: the node was added, but the leader doesn't let it connect. The message says why.
+    """
+
+    timeout: float
+    _router: Router
+
+    def __init__(self, router: Router, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        self._router, self.timeout = router, seconds_of(timeout)
+
+    async def members(self, *, timeout: float | None = None) -> MemberList:
+        """Return the members as the leader sees them: their roles, addresses, and how much of the log each has.
+
+            for row in (await db.members()).members:
+                print(row.node, row.role, row.lag_entries)
+
+        Raises Unavailable or DeadlineExceeded when no leader answers.
+        """
+        return decode_members(await self._administer(Members(), self._deadline(timeout)))
+
+    async def add_node(
+        self,
+        node: NodeId,
+        address: str,
+        *,
+        voter: bool = True,
+        incarnation: int = 0,
+        wait: bool = True,
+        on_progress: OnProgress | None = None,
+        timeout: float | None = None,
+    ) -> MemberList:
+        """Add a node to the cluster, and return the members when it is a voter.
+
+            await db.add_node("n4", "10.0.0.4:7481")  # where the other nodes connect to it
+
+        The node first copies the log as a learner, and becomes a voter by itself when it has caught up. Start it before
+        or after this call, without `--peers`: with `--join`, or by `open(joins=True)`.
+
+        * `voter=False`: it stays a learner, which gets all data and has no vote.
+        * `wait=False`: return as soon as it is a learner; the rest happens by itself.
+        * `incarnation`: the number of its data directory, if known. A node with another directory is refused then.
+        * `on_progress`: called with the members now and then while the call waits.
+
+        Raises DeadlineExceeded if the node hasn't caught up in time; it goes on by itself.
+        """
+        deadline = self._deadline(timeout)
+        _check_address(address, node)
+        change = AddLearner(node_id(node), address, incarnation, promote=voter)
+        members = decode_members(await self._administer(change, deadline))
+        if not voter or not wait:
+            return members
+        return await self._wait_for_role(node, "voter", deadline, on_progress, f"{node} was added")
+
+    async def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+        """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
+
+        With `joint=True` the change goes through a joint configuration, also where one step would do.
+        """
+        return await self._change(Promote(node), joint, timeout)
+
+    async def demote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+        """Make a voter a learner, which gets all data and has no vote; return the members. `joint`: see `promote`."""
+        return await self._change(Demote(node), joint, timeout)
+
+    async def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+        """Remove a node from the cluster, and return the members that are left. Stop the node after that.
+
+        A leader may remove itself: it hands its leadership over first. Raises WouldLoseQuorum if the voters that are
+        left could not elect a leader. `joint`: see `promote`. Raises ChangeRefused if the node runs, and can't pass on
+        changes of objects that only it has.
+        """
+        deadline = self._deadline(timeout)
+        await self._hand_over_objects(node, deadline)
+        return decode_members(await self._administer(Jointly(Remove(node)) if joint else Remove(node), deadline))
+
+    async def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
+        """Tell the members at which "host:port" the other nodes reach `node` from now on; return the members.
+
+        A node that moves does this by itself when it connects. It is needed only if it can reach no other node.
+        """
+        _check_address(address, node)
+        return await self._change(SetAddress(node, address), False, timeout)
+
+    async def replace_node(
+        self,
+        old: NodeId,
+        new: NodeId,
+        address: str,
+        *,
+        wait: bool = True,
+        on_progress: OnProgress | None = None,
+        timeout: float | None = None,
+    ) -> MemberList:
+        """Replace the voter `old` by the node `new`, and return the members when that is done.
+
+            await db.replace_node("n3", "n4", "10.0.0.4:7481")
+
+        `new` first copies the log; then both change places in one joint change, so that there are never fewer voters
+        than before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
+        """
+        deadline = self._deadline(timeout)
+        _check_address(address, new)
+        await self._hand_over_objects(old, deadline)
+        members = decode_members(await self._administer(Replace(old, node_id(new), address), deadline))
+        if not wait:
+            return members
+        return await self._wait_for_role(new, "voter", deadline, on_progress, f"{new} was added to replace {old}")
+
+    async def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
+        """Move leadership to the node `target`, and return the name of the leader afterwards.
+
+        Without `target` it goes to the most suitable other voter. Writes go on meanwhile. Raises ChangeRefused if the
+        node can't lead.
+        """
+        deadline = self._deadline(timeout)
+        await self._administer(Transfer(target), deadline)
+        return decode_members(await self._administer(Members(), deadline)).leader
+
+    async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
+        """Switch leases on or off for the whole cluster, and return the members; their `lease_ms` is 0 when off.
+
+        With leases the leader answers reads without asking the other nodes. They are current then only while no node's
+        clock runs more than a tenth too fast or too slow.
+        """
+        if type(on) is not bool:
+            raise InvalidArgument(f"on = {on!r}: give True or False")
+        return decode_members(await self._administer(SetLease(on), self._deadline(timeout)))
+
+    # --- how it is done ---
+
+    def _deadline(self, timeout: float | None) -> float:
+        """Return when a call ends that begins now, by the event loop's clock."""
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return asyncio.get_running_loop().time() + seconds
+
+    async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
+        """Keep the objects of a node that is to go. Only `Client` knows objects."""
+
+    async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
+        """Have the leader make a change of members, and return the members afterwards."""
+        request: AdminRequest = Jointly(change) if joint else change
+        return decode_members(await self._administer(request, self._deadline(timeout)))
+
+    async def _administer(self, request: AdminRequest, deadline: float) -> bytes:
+        """Send the leader a request about members, and return the body of its answer."""
+        return await self._request(wire.ADMIN, request, encode_admin(request), deadline)
+
+    async def _request(self, kind: int, request: object, body: bytes, deadline: float) -> bytes:
+        """Send the leader a request and return the body of its answer. While another change goes on, send it again."""
+        loop = asyncio.get_running_loop()
+        while True:
+            call = self._router.new_call(kind, request, body, seconds_until(deadline))
+            self._router.send(call)
+            try:
+                return await call.future
+            except ChangePending:
+                if loop.time() + PAUSE_SECONDS >= deadline:
+                    raise
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _wait_for_role(
+        self, node: NodeId, role: str, deadline: float, on_progress: OnProgress | None, begun: str
+    ) -> MemberList:
+        """Wait until `node` has `role` and the change is over; return the members. `begun` is for errors."""
+        loop = asyncio.get_running_loop()
+        members = decode_members(await self._administer(Members(), deadline))
+        while True:
+            row = members.find(node)
+            if row is None:
+                raise UnknownMember(f"{node} was removed meanwhile")
+            if on_progress is not None:
+                on_progress(members)
+            is_over = row.role == role and not members.is_joint
+            if row.refused:
+                what = f"{node} is a {role}" if is_over else begun
+                raise Refused(f"{what}, but {members.leader} gives it no connection: {row.refused}")
+            if is_over:
+                return members
+            if loop.time() + PAUSE_SECONDS >= deadline:
+                if row.silent_ms is None:
+                    raise DeadlineExceeded(
+                        f"{begun}, but {members.leader} has never reached it at {row.address or 'any address'}. Start "
+                        "it with --join; if the address is wrong, remove it and add it with the right one"
+                    )
+                raise DeadlineExceeded(
+                    f"{begun} and still catches up: it has {row.match_index:,} entries and lacks {row.lag_entries:,}. "
+                    "It goes on by itself: repeat the call to wait for it, or see `aegis status`"
+                )
+            await asyncio.sleep(PAUSE_SECONDS)
+            try:
+                members = decode_members(await self._administer(Members(), deadline))
+            except AegisError:
+                if loop.time() + PAUSE_SECONDS < deadline:  # else the last answer says how far the node is
+                    raise
+
+
+def _check_address(address: str, node: NodeId) -> None:
+    """Raise InvalidArgument unless `address` is a "host:port"."""
+    parse_address(address, what=f"address of {node}")

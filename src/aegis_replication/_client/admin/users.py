@@ -1,0 +1,115 @@
+"""The calls of a client that define users, and give them tokens and roles."""
+
+import logging
+import secrets
+
+import msgspec
+
+from aegis_replication._client.admin.members import MembersClient
+from aegis_replication._client.arguments import Text
+from aegis_replication._client.rpc.calls import LIST_USERS
+from aegis_replication._client.rpc.links import Links
+from aegis_replication._client.rpc.tokens import Login, new_token
+from aegis_replication._core.auth import rules
+from aegis_replication._core.auth.rules import Level, Role, User
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import AegisError, InvalidArgument, OutcomeUnknown
+from aegis_replication.state_machine.commands import text_key
+
+log = logging.getLogger("aegis.client")
+
+
+class UsersClient(MembersClient):
+    """The part of a client that says who may do what. Until the first user is defined, everybody may do everything.
+
+    When a change returns, it holds on all nodes that the leader reaches, also for open connections. Nodes that don't
+    have it yet are named in a warning of the logger "aegis.client". Errors of changes:
+
+    * `ChangeRefused`: the user, token or role doesn't exist, or no admin would be left. Nothing was changed.
+    * `PermissionDenied`: this client's user is no admin.
+    * `ChangePending`, `OutcomeUnknown`: as for changes of members.
+    """
+
+    _login: Login
+    _all_links: tuple[Links, ...]
+
+    async def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
+        """Return all users with their roles and the ids of their tokens, ordered by name."""
+        return await self._ask_access(None, self._deadline(timeout))
+
+    async def add_user(
+        self,
+        name: str,
+        role: Level | None = None,
+        *,
+        prefix: Text = b"",
+        token: str | bool = True,
+        timeout: float | None = None,
+    ) -> str:
+        """Define a user with a `role` on the keys that begin with `prefix`, and return its token. Keep that safe.
+
+            root = await db.add_user("root", "admin")  # from now on only users are admitted
+            shop = await db.add_user("shop", "write", prefix="orders/")
+
+        The first user must be an admin without a prefix, and this client goes on as that user. `token` may be one of
+        your own, of 32 or more random characters; or False for a user with only a certificate, and "" is returned.
+        """
+        if role is None and prefix:
+            raise InvalidArgument("a prefix without a role: also give the role 'read', 'write' or 'admin'")
+        deadline = self._deadline(timeout)
+        secret = new_token() if token is True else token or ""
+        digests = () if token is False else (rules.digest_of(rules.token_bytes(secret)),)
+        change = rules.AddUser(name, rules.Account(() if role is None else (Role(role, text_key(prefix)),), digests))
+        rules.check_change(change)
+        former, is_first = self._login.token, not await self._ask_access(None, deadline)
+        try:
+            if is_first:
+                self._log_in(secret)  # now, or the change could not be sent again after a lost answer
+            await self._ask_access(change, deadline)
+        except AegisError as error:
+            if is_first and not isinstance(error, OutcomeUnknown):
+                self._log_in(former)
+            raise
+        return secret
+
+    async def remove_user(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove a user. Neither its tokens nor a certificate with its name are admitted any more."""
+        await self._ask_access(rules.RemoveUser(name), self._deadline(timeout))
+
+    async def add_token(self, user: str, *, timeout: float | None = None) -> str:
+        """Give a user one more token, and return it. The cluster keeps only its hash."""
+        token = new_token()
+        await self._ask_access(rules.AddToken(user, rules.digest_of(token.encode())), self._deadline(timeout))
+        return token
+
+    async def revoke_token(self, user: str, token_id: str, *, timeout: float | None = None) -> None:
+        """Make a user's token invalid. `token_id` is one of those that `users` lists."""
+        await self._ask_access(rules.RevokeToken(user, token_id), self._deadline(timeout))
+
+    async def grant_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
+        """Give a user the role "read", "write" or "admin" on the keys that begin with `prefix`."""
+        await self._ask_access(rules.GrantRole(user, Role(role, text_key(prefix))), self._deadline(timeout))
+
+    async def revoke_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
+        """Take from a user the role that was granted with exactly this prefix."""
+        await self._ask_access(rules.RevokeRole(user, Role(role, text_key(prefix))), self._deadline(timeout))
+
+    async def remove_all_users(self, *, timeout: float | None = None) -> None:
+        """Remove all users, so that everybody may do everything again."""
+        await self._ask_access(rules.RemoveAllUsers(), self._deadline(timeout))
+
+    def _log_in(self, token: str) -> None:
+        """Show `token` on all connections from now on."""
+        self._login.change(token, [link for links in self._all_links for link in links.all()])
+
+    async def _ask_access(self, change: rules.AccessChange | None, deadline: float) -> tuple[User, ...]:
+        """Have the leader make `change`, if there is one, and return the users."""
+        what = LIST_USERS
+        if change is not None:
+            rules.check_change(change)
+            what = rules.describe_change(change)
+        body = msgspec.msgpack.encode(rules.AccessRequest(change, 1 + secrets.randbits(62)))
+        reply = msgspec.msgpack.decode(await self._request(wire.ACCESS, what, body, deadline), type=rules.AccessReply)
+        if reply.lagging:
+            log.warning("%s: done, but not yet on %s: see `aegis status`", what, ", ".join(reply.lagging))
+        return reply.users

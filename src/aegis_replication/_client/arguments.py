@@ -1,0 +1,125 @@
+"""Check the arguments of the client's calls: keys, values, ranges and timeouts."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from inspect import isawaitable, iscoroutine
+from reprlib import repr as shortened
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._client.lazy_results import lazy_parts
+from aegis_replication._core.transactions.atomic_commit import TransactionState
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
+
+TIMEOUT_SECONDS: Final = 10.0
+LEADER: Final = "leader"
+ANY: Final = "any"
+STALENESS_SECONDS_MAX: Final = 86_400.0
+
+Text: TypeAlias = bytes | str
+"""A key or value: bytes, or text that is stored as UTF-8."""
+
+Result = TypeVar("Result")
+
+
+def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
+    """Return the first key of a range and the key at which it ends; None: it goes to the last key."""
+    if prefix is not None:
+        if start is not None or end is not None:
+            raise InvalidArgument("prefix= can't be combined with start= or end=: give one or the other")
+        first = text_key(prefix)
+        return first, prefix_end(first)
+    return b"" if start is None else text_key(start), None if end is None else text_key(end)
+
+
+def page_limit(limit: int) -> int:
+    """Return `limit` as an int. Raises InvalidArgument unless a page may have so many keys."""
+    limit = whole("limit", limit)
+    if not 1 <= limit <= KEYS_PER_REPLY_MAX:
+        raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys a page")
+    return limit
+
+
+def value_bytes(value: Text) -> bytes:
+    """Return the bytes that are stored for `value`."""
+    if isinstance(value, str):
+        return encoded_text(value)
+    if isinstance(value, bytes):
+        return bytes(value)
+    raise InvalidArgument(f"a value of type {type(value).__name__}: give bytes or text")
+
+
+def whole(name: str, value: int) -> int:
+    """Return `value` as an int. Raises InvalidArgument for anything else, also for True and 1.0."""
+    number = whole_number(value)
+    if number is None:
+        raise InvalidArgument(f"{name} = {value!r}: give a whole number")
+    return number
+
+
+def seconds_of(timeout: float) -> float:
+    """Return `timeout` as a float. Raises InvalidArgument unless it is a number of seconds above 0."""
+    seconds = real_number(timeout)
+    if seconds is None or not seconds > 0:
+        raise InvalidArgument(f"timeout = {timeout!r}: give seconds, more than 0, such as {TIMEOUT_SECONDS:g}")
+    return seconds
+
+
+def seconds_until(deadline: float) -> float:
+    """Return the timeout of a request that must end at `deadline`. A late one ends at once, and says why."""
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)
+
+
+class Attempt(Protocol):
+    """A transaction of the async or the blocking API."""
+
+    @property
+    def state(self) -> TransactionState:
+        """The state of the transaction."""
+
+
+async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt) -> Result:
+    """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
+    result: object = work(tx)
+    if not isawaitable(result):
+        _refuse_lazy(work, result, tx)
+        raise InvalidArgument(
+            f"transact: {_name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
+            "write the function with async def, and await each call of the transaction"
+        )
+    value: Result = await result
+    _refuse_lazy(work, value, tx)
+    return value
+
+
+def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
+    """Return `work(tx)` for the blocking `transact`. Raises InvalidArgument if the result is lazy."""
+    result = work(tx)
+    if iscoroutine(result):
+        result.close()  # it has not begun, and never will
+        raise InvalidArgument(
+            f"transact: {_name_of(work)} is an async function, and this client blocks; nothing was written: "
+            "write it with def, and call the transaction without await"
+        )
+    _refuse_lazy(work, result, tx)
+    return result
+
+
+def _refuse_lazy(work: Callable[..., Any], result: object, tx: Attempt) -> None:
+    """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself."""
+    parts = lazy_parts(result)
+    if not parts or tx.state is not TransactionState.PREPARING:
+        return
+    for part in parts:
+        if iscoroutine(part):
+            part.close()
+    raise InvalidArgument(
+        f"transact: {_name_of(work)} returned a lazy result ({type(parts[0]).__name__}), whose code would run after "
+        "the commit; nothing was written: finish all calls inside the function, and return plain values such as a list"
+    )
+
+
+def _name_of(work: Callable[..., Any]) -> str:
+    """Return the name of a function, for messages; of any other callable its text, shortened."""
+    return str(getattr(work, "__name__", shortened(work)))

@@ -1,0 +1,91 @@
+"""Batches: several writes that happen together or not at all."""
+
+from collections.abc import Awaitable, Callable
+from typing import Self
+
+from aegis_replication._client.arguments import value_bytes, whole
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import (
+    BatchResult,
+    Condition,
+    Delete,
+    DeleteRange,
+    Increment,
+    Operation,
+    Put,
+    prefix_end,
+    text_key,
+)
+
+
+class WriteBatch:
+    """Writes that happen together, in the order in which they were added, or not at all. `db.batch()` makes one.
+
+        batch = db.batch().require("a", expect_version=3).put("a", "1").delete("b")
+        done = await batch.commit()
+
+    Each method but `commit` returns the batch itself and sends nothing. A batch may be committed more than once; each
+    time it does all of it again.
+    """
+
+    __slots__ = ("_conditions", "_operations", "_write")
+
+    def __init__(self, write: Callable[..., Awaitable[BatchResult]]) -> None:
+        self._write = write
+        self._operations: list[Operation] = []
+        self._conditions: list[Condition] = []
+
+    def __len__(self) -> int:
+        return len(self._operations)
+
+    def require(
+        self, key: bytes | str, *, expect: bytes | str | None = None, expect_version: int | None = None
+    ) -> Self:
+        """Carry out the batch only if `key` holds `expect`, or has the version `expect_version`.
+
+        `expect_version=0` means that the key must be absent. If both are given, both must hold; if neither is, it
+        raises InvalidArgument.
+        """
+        if expect is None and expect_version is None:
+            raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
+        self._conditions.append(
+            Condition(
+                text_key(key),
+                None if expect is None else value_bytes(expect),
+                None if expect_version is None else whole("expect_version", expect_version),
+            )
+        )
+        return self
+
+    def put(self, key: bytes | str, value: bytes | str) -> Self:
+        """Set `key` to `value`."""
+        self._operations.append(Put(text_key(key), value_bytes(value)))
+        return self
+
+    def delete(self, key: bytes | str) -> Self:
+        """Remove `key`."""
+        self._operations.append(Delete(text_key(key)))
+        return self
+
+    def increment(self, key: bytes | str, by: int = 1) -> Self:
+        """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
+
+        If the key holds anything else, `commit` raises NotAnInteger, and nothing of the batch is done.
+        """
+        self._operations.append(Increment(text_key(key), whole("by", by)))
+        return self
+
+    def delete_prefix(self, prefix: bytes | str) -> Self:
+        """Remove all keys that begin with `prefix`."""
+        first = text_key(prefix)
+        self._operations.append(DeleteRange(first, prefix_end(first)))
+        return self
+
+    async def commit(self, *, consistency: str | None = None, timeout: float | None = None) -> BatchResult:
+        """Carry out the batch if all its conditions hold.
+
+        The result is true if all was done; `results` then has the new version for a put, the former version for a
+        delete, the sum for an increment, and the number of removed keys for a prefix. It is false, and nothing was
+        done, if a condition doesn't hold; `failed` is its position, from 0.
+        """
+        return await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)

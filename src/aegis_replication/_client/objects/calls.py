@@ -1,0 +1,314 @@
+"""Sends a client's requests about objects to one node, and to another one when that can't serve them."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import OWN_GROUP, NodeId
+from aegis_replication._client.rpc.address_book import known_addresses
+from aegis_replication._client.rpc.calls import Declined
+from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Exchange
+from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.session import Session
+from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Open, Reading, Update, Wait
+from aegis_replication._core.objects.version_vectors import Marks, advance
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import (
+    UNDECODABLE,
+    AegisError,
+    DeadlineExceeded,
+    DiskFull,
+    IncompatibleVersion,
+    InvalidArgument,
+    NodeBehind,
+    NodeFailed,
+    NotEnoughNodes,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolError,
+    Refused,
+    Unavailable,
+)
+
+ANSWER_SECONDS: Final = 3.0  # within which a node has to answer before other calls go elsewhere
+RECONNECT_TRIES: Final = 8  # to reach the node again that owes the answer to an update
+_REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
+_PAUSE_SECONDS: Final = 0.02  # after the first failure; so much longer after each, up to 8 times as long
+
+_ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
+_REMEMBERED: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # refusals that hold for all copies of an update
+_ANSWER: Final = msgspec.msgpack.Decoder(Answer)
+
+
+class _Lane:
+    """A client's updates at one node."""
+
+    __slots__ = ("answered", "entrance", "session")
+
+    def __init__(self) -> None:
+        self.session = Session(b"")
+        self.entrance = asyncio.Lock()  # held by the update that opens the session, or waits for room in it
+        self.answered = asyncio.Event()
+
+
+class ObjectCalls:
+    """The calls of one client about objects. Each goes to `node`, or without one to the node that served the last."""
+
+    def __init__(self, exchange: Exchange, client: object = None) -> None:
+        self._client = client  # handles keep their client alive, since it is closed when it is collected
+        self.last_node: NodeId = ""  # that served the call which returned last
+        self._address = ""  # of the node in use; "": the first that the client was given
+        self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them
+        self._known: dict[tuple[str, str], Marks] = {}  # by name and type: the changes that were seen or made
+        self.attach(exchange)
+
+    def attach(self, exchange: Exchange) -> None:
+        """Send calls through `exchange` from now on, in new sessions."""
+        self._exchange = exchange
+        self._lanes: dict[NodeId, _Lane] = {}
+        self._count = 0  # of calls that haven't ended
+
+    def ask_seconds(self, address: str) -> float:
+        """Return the time within which the node at `address` has to answer a simple question."""
+        return self._exchange.ask_seconds(address)
+
+    @property
+    def address(self) -> str:
+        """The address of the node that serves the calls which name none."""
+        return self._address or self._exchange.endpoints[0]
+
+    def known(self, name: str, kind: str) -> Marks:
+        """Return the changes of an object that this client has seen or made."""
+        return dict(self._known.get((name, kind), ()))
+
+    def note(self, name: str, kind: str, answer: Answer) -> None:
+        """Remember the changes that an answer has shown."""
+        if answer.marks:
+            advance(self._known.setdefault((name, kind), {}), answer.marks)
+
+    async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
+        """Return the answer to a request that may be repeated anywhere."""
+        patience = ANSWER_SECONDS
+
+        async def attempt(link: Link) -> Answer:
+            """Ask once. After a timeout the next attempt waits longer: the work may take long on every node."""
+            nonlocal patience
+            try:
+                return await self._ask(what, request, deadline, link, patience)
+            except DeadlineExceeded:
+                patience *= 2
+                raise
+
+        return await self._at_some_node(what, node, deadline, attempt)
+
+    async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
+        """Have the update `make(session, sequence, floor)` carried out once. Raises OutcomeUnknown if its node dies."""
+        return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
+
+    async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
+        """Repeat `wait` until its level is reached. Raises NotEverywhere."""
+        now, why, is_read = asyncio.get_running_loop().time, "timed out", wait.goal == "gathered"
+        missing: tuple[str, ...] = ()
+        while deadline - now() > (_REPLY_SECONDS if missing else 0.0):
+            try:
+                answer = await self.read(what, wait, node, deadline)
+            except AegisError as error:
+                if is_read and not missing:
+                    raise
+                why = str(error).removeprefix(f"{what}: ")
+                break
+            if answer.result is None:
+                self.note(wait.name, wait.kind, answer)
+                return
+            missing = tuple(answer.result)
+        raise NotEnoughNodes(what, wait.level, missing, why, is_read=is_read)
+
+    # --- choosing a node ---
+
+    async def _at_some_node(
+        self, what: str, node: str | None, deadline: float, attempt: Callable[[Link], Awaitable[Answer]]
+    ) -> Answer:
+        """Repeat `attempt` until a node serves it. At `deadline` a node's refusal is raised, else the last error."""
+        if self._count >= CALLS_MAX:
+            raise Overloaded(f"{CALLS_MAX:,} calls wait in this client already: send again later")
+        exchange = self._exchange
+        refusal: AegisError | None = None
+        trouble: AegisError
+        failures = 0
+        unfit: set[str] = set()
+        self._count += 1
+        try:
+            while True:
+                exchange.check_usable()
+                address = self.address
+                try:
+                    link = await (self._link(address, deadline) if node is None else self._link_to(node, deadline))
+                    answer = await attempt(link)
+                    self.last_node = link.node
+                    return answer
+                except Declined as error:
+                    trouble = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
+                    stays = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
+                except (Unavailable, DeadlineExceeded) as error:
+                    trouble, stays = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
+                    self._addresses.pop(node or "", None)
+                except (IncompatibleVersion, Refused, ProtocolError) as error:
+                    unfit.add(address)
+                    self._addresses.pop(node or "", None)
+                    if node is not None or unfit.issuperset(exchange.endpoints):
+                        raise
+                    trouble, stays = error, False
+                if node is None and not stays:
+                    self._leave(address)
+                failures += 1
+                if not await _pause(failures, deadline):
+                    if unfit and (why := exchange.links.replacement):
+                        raise Refused(f"{what}: {why}")
+                    raise refusal or trouble
+        finally:
+            self._count -= 1
+
+    def _leave(self, address: str) -> None:
+        """Use the next node from now on, if the one at `address` is in use."""
+        known = self._exchange.endpoints
+        if address == self.address:
+            self._address = known[(known.index(address) + 1) % len(known) if address in known else 0]
+
+    async def _link_to(self, node: str, deadline: float) -> Link:
+        """Return the connection to the node with the name or address `node`. Raises Unavailable if another answers."""
+        if node in self._exchange.endpoints:
+            return await self._link(node, deadline)
+        link = await self._link(self._address_of(node) or await self._find(node, deadline), deadline)
+        link.check_node(node)
+        return link
+
+    def _address_of(self, node: NodeId) -> str | None:
+        """Return the address of an open connection to `node`, or else its advertised address if that is known."""
+        return self._exchange.links.addresses().get(node) or self._addresses.get(node)
+
+    async def _find(self, node: NodeId, deadline: float) -> str:
+        """Ask one node after another for the address of `node`. Raises Refused if all refuse, or else Unavailable."""
+        exchange = self._exchange
+        endpoints, refusals = [*exchange.endpoints], []
+        for address in endpoints:
+            try:
+                _, report = await exchange.ask_status(address, _left(deadline, exchange.ask_seconds(address)))
+            except (Refused, ProtocolError) as error:
+                refusals.append(error)
+            except (Unavailable, DeadlineExceeded):
+                pass
+            else:
+                self._addresses |= known_addresses(report)
+            if found := self._address_of(node):
+                return found
+        if len(refusals) == len(endpoints):
+            raise refusals[0]
+        raise Unavailable(f"no node that answers knows where {node!r} is: check the name with status()")
+
+    async def _link(self, address: str, deadline: float) -> Link:
+        """Return the connection to a node. Raises IncompatibleVersion if its program has no objects."""
+        link = await self._exchange.links.get(address, _left(deadline, ASK_SECONDS))
+        if not link.connection.hello.features & wire.SERVES_OBJECTS:
+            raise IncompatibleVersion(f"the node at {address} runs a program without objects: upgrade it")
+        return link
+
+    # --- at one node ---
+
+    async def _ask(
+        self, what: str, request: Changing | Reading, deadline: float, link: Link, patience: float = ANSWER_SECONDS
+    ) -> Answer:
+        """Send a request once, and return its answer. Raises Declined, Unavailable, or the node's error."""
+        exchange = self._exchange
+        kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
+        seconds = _left(deadline, patience)
+        if isinstance(request, Wait):  # the node has to answer well before the deadline
+            waited = _left(deadline, 2 * request.wait_ms / 1000.0) / 2
+            request = msgspec.structs.replace(request, wait_ms=int(1000.0 * waited))
+            seconds = _left(deadline, waited + patience)
+        call = exchange.new_call(None, kind, what, msgspec.msgpack.encode(request), seconds, is_internal=True)
+        try:
+            exchange.send(call, link, OWN_GROUP)
+            return _ANSWER.decode(await call.future)
+        except UNDECODABLE as error:
+            raise ProtocolError(f"{what}: malformed answer of {link.address}: {error}") from None
+        except DeadlineExceeded:
+            if seconds >= ANSWER_SECONDS and link.heard_at <= call.begun_at:
+                exchange.links.drop(link, f"{link.address} gave no answer for {seconds:.1f} s")
+            raise
+        finally:
+            exchange.end(call)
+            ignore_error(call.future)
+
+    async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
+        """Give an update its place in the session with a node, and send it there."""
+        lane = self._lanes.get(link.node) or self._lanes.setdefault(link.node, _Lane())
+        if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_room):
+            try:
+                async with asyncio.timeout_at(deadline), lane.entrance:
+                    await self._make_room(what, make(b"", 0, 0).name, lane, deadline, link)
+            except TimeoutError:
+                raise Unavailable(f"{link.address} gave no answer in time; nothing was changed") from None
+        session = lane.session
+        sequence = session.take_sequence()
+        try:
+            return await self._deliver(what, make(session.id, sequence, session.floor), session, deadline, link)
+        finally:
+            session.on_answered(sequence)
+            lane.answered.set()
+
+    async def _make_room(self, what: str, name: str, lane: _Lane, deadline: float, link: Link) -> None:
+        """Return when the lane's session is open and has room. Raises Unavailable if the connection ends before."""
+        while self._exchange.links.has(link):
+            if not lane.session.is_open:
+                lane.session = Session((await self._ask(what, Open(name), deadline, link)).result)
+                lane.session.open(WINDOW)
+            elif lane.session.has_room:
+                return
+            else:
+                lane.answered.clear()
+                await lane.answered.wait()
+        raise Unavailable(f"the connection to {link.address} has ended")
+
+    async def _deliver(self, what: str, update: Update, session: Session, deadline: float, link: Link) -> Answer:
+        """Send an update until its node tells the outcome. No other node is asked: it would count there, too."""
+        why = ""
+        for failures in range(RECONNECT_TRIES + 1):
+            try:
+                if failures:
+                    self._exchange.check_usable()
+                    again = await self._link(link.address, deadline)
+                    link = again if again.node == link.node else await self._link_to(link.node, deadline)
+                return await self._ask(what, update, deadline, link)
+            except Declined as error:
+                if error.status == wire.SESSION_EXPIRED:
+                    session.expire()
+                if not failures or error.status in _REMEMBERED:
+                    raise
+                why = str(error)
+            except (Unavailable, DeadlineExceeded, NodeFailed, ProtocolError) as error:
+                why = str(error).removeprefix(f"{what}: ")
+            except AegisError as error:
+                if not failures or isinstance(error, InvalidArgument):
+                    raise
+                why = str(error)
+            if not session.is_open or self._exchange.is_closed or not await _pause(failures + 1, deadline):
+                break
+        self._leave(link.address)
+        raise OutcomeUnknown(what, why)
+
+
+def _left(deadline: float, seconds_max: float) -> float:
+    """Return the seconds until `deadline`, but no more than `seconds_max`."""
+    return max(0.001, min(deadline - asyncio.get_running_loop().time(), seconds_max))
+
+
+async def _pause(failures: int, deadline: float) -> bool:
+    """Wait before the next attempt; return False at once if there is no time for one."""
+    seconds = _PAUSE_SECONDS * min(failures, 8)
+    if _left(deadline, 2 * seconds) < 2 * seconds:
+        return False
+    await asyncio.sleep(seconds)
+    return True

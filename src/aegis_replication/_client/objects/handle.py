@@ -1,0 +1,184 @@
+"""An object as its client sees it: the methods of a replicated type, carried out at a node."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
+from copy import copy
+from functools import partial
+from typing import Any, Literal, Self, cast
+
+from aegis_replication._client.arguments import seconds_of
+from aegis_replication._client.objects.calls import ObjectCalls
+from aegis_replication._core.objects import methods
+from aegis_replication._core.objects.requests import (
+    ROWS_PER_PAGE,
+    WAIT_MS_MAX,
+    Answer,
+    Level,
+    Listing,
+    Query,
+    Update,
+    Wait,
+    check_name,
+)
+from aegis_replication._core.objects.values import unpack
+from aegis_replication._core.objects.version_vectors import Marks
+from aegis_replication.crdt import ORMap
+from aegis_replication.errors import InvalidArgument, InvalidCommand, LevelNotSupported
+
+
+class ObjectHandle:
+    """One object of a cluster. `Client.crdt` makes the handle, which has the methods of the object's type to await.
+
+        cart = db.crdt("cart", ORSet)
+        await cart.add("tea", consistency="quorum")
+        assert await cart.contains("tea")
+
+    All methods take `consistency=` and `timeout=`. Changes return None. `in` and `len` are `contains` and `length`.
+    """
+
+    def __init__(
+        self, calls: ObjectCalls, name: str, kind: type | str, *, node: str | None, consistency: str, timeout: float
+    ) -> None:
+        check_name(name)
+        self.name = name
+        self._calls, self._node, self._level, self._timeout = calls, node_of(node), level_of(consistency), timeout
+        self._root = self._kind = methods.type_of(kind).NAME  # they differ for an object inside of a map
+        self._path: methods.Path = ()
+
+    def at(self, key: Any, kind: type | str) -> Self:
+        """Return the handle of the object of type `kind` under `key` of this ORMap."""
+        if self._kind != ORMap.NAME:
+            raise InvalidCommand(f"{self._kind} holds no other objects: only ORMap has at()")
+        inner = copy(self)
+        inner._kind = ORMap().at(key, methods.type_of(kind)).NAME
+        inner._path = (*self._path, (key, inner._kind))
+        return inner
+
+    async def value(self, *, consistency: str | None = None, timeout: float | None = None) -> Any:
+        """Return the object's value; that of an empty one if it was never changed.
+
+        The value shows all that this client has seen or written of the object. Raises NodeBehind if no node can show
+        that in time.
+        """
+        return await self._query("value", consistency=consistency, timeout=timeout)
+
+    async def change(
+        self, method: str, /, *args: Any, consistency: str | None = None, timeout: float | None = None, **kwargs: Any
+    ) -> None:
+        """Call the changing method of this name, and return when the change is on the node's disk.
+
+        Raises OutcomeUnknown if the node dies before it answers, and NotEverywhere if the change was made but hasn't
+        reached as many nodes in time as `consistency` asks for.
+        """
+        methods.check_change(self._kind, method)
+        level, deadline, what = self._begin(method, consistency, timeout)
+        if (
+            method == "update"
+            and args
+            and isinstance(args[0], Iterable)
+            and not isinstance(args[0], Mapping | str | bytes)
+        ):
+            args = ([*args[0]], *args[1:])
+        call = methods.encode_call(methods.Call(self._path, method, args, kwargs))
+        needs = {} if method in methods.COUNTING else self._calls.known(self.name, self._root)
+        answer = await self._calls.update(
+            what, partial(Update, self.name, self._root, call, needs), self._node, deadline
+        )
+        self._calls.note(self.name, self._root, answer)
+        if level != "one":
+            await self._reach(what, "spread", level, answer.marks, deadline)
+
+    async def changes(self, *, timeout: float | None = None) -> AsyncGenerator[Any, None]:
+        """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest.
+
+        Raises Unavailable if no node can be asked for `timeout` seconds.
+        """
+        shown = await self._ask("value", (), {}, None, timeout)
+        yield unpack(shown.result)
+        while True:
+            _, deadline, what = self._begin("changes", None, timeout)
+            wait = Wait(self.name, self._root, "changed", "one", shown.marks, WAIT_MS_MAX)
+            if (await self._calls.read(what, wait, self._node, deadline + WAIT_MS_MAX / 1000.0)).result is None:
+                before, shown = shown, await self._ask("value", (), {}, None, timeout)
+                if (value := unpack(shown.result)) != unpack(before.result):
+                    yield value
+
+    def __getattr__(self, method: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        if method.startswith("_"):
+            raise AttributeError(method)
+        if methods.is_query(self._kind, method):
+            return partial(self._query, method)
+        if not hasattr(methods.type_of(self._kind), method):
+            raise AttributeError(f"{self._kind} has no method {method!r}: call {', '.join(dir(self))}")
+        return partial(self.change, method)
+
+    def __dir__(self) -> list[str]:
+        queries = [method for method in methods.QUERIES if methods.is_query(self._kind, method)]
+        return [*methods.CHANGES[self._kind], *queries, "changes"]
+
+    def __repr__(self) -> str:
+        return f"<{self._kind} {self.name!r}{''.join(f'[{key!r}]' for key, _ in self._path)}>"
+
+    def _begin(self, method: str, consistency: str | None, timeout: float | None) -> tuple[Level, float, str]:
+        """Return the level of a call, its deadline, and what errors call it."""
+        level = self._level if consistency is None else level_of(consistency)
+        seconds = self._timeout if timeout is None else seconds_of(timeout)
+        return level, asyncio.get_running_loop().time() + seconds, f"{method} of object {self.name[:60]!r}"
+
+    async def _query(
+        self, method: str, /, *args: Any, consistency: str | None = None, timeout: float | None = None, **kwargs: Any
+    ) -> Any:
+        """Return the result of a method that reads."""
+        return unpack((await self._ask(method, args, kwargs, consistency, timeout)).result)
+
+    async def _ask(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], consistency: str | None, timeout: float | None
+    ) -> Answer:
+        """Return a node's answer to a method that reads."""
+        level, deadline, what = self._begin(method, consistency, timeout)
+        call = methods.encode_call(methods.Call(self._path, method, args, kwargs))
+        if level != "one":
+            await self._reach(what, "gathered", level, {}, deadline)
+        query = Query(self.name, self._root, call, self._calls.known(self.name, self._root))
+        answer = await self._calls.read(what, query, self._node, deadline)
+        self._calls.note(self.name, self._root, answer)
+        return answer
+
+    async def _reach(
+        self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Marks, deadline: float
+    ) -> None:
+        """Wait until a node has reached `goal` with as many members as `level` says. Raises NotEverywhere."""
+        await self._calls.reach(
+            what, Wait(self.name, self._root, goal, level, marks, WAIT_MS_MAX), self._node, deadline
+        )
+
+
+async def list_objects(
+    calls: ObjectCalls, prefix: str, limit: int | None, node: str | None, seconds: float
+) -> list[tuple[str, str]]:
+    """Return the objects of a node whose names begin with `prefix`, with `seconds` for each page."""
+    if prefix != "":
+        check_name(prefix)
+    if limit is not None and (type(limit) is not int or limit < 1):
+        raise InvalidArgument(f"limit = {limit!r}: give a whole number from 1 on, or None")
+    found: list[tuple[str, str]] = []
+    while True:
+        request = Listing(prefix, found[-1]) if found else Listing(prefix)
+        page = await calls.read("list objects", request, node_of(node), asyncio.get_running_loop().time() + seconds)
+        found += [(name, kind) for name, kind in page.result]
+        if len(page.result) < ROWS_PER_PAGE or (limit is not None and len(found) >= limit):
+            return found[:limit]
+
+
+def node_of(node: object) -> str | None:
+    """Return `node`. Raises InvalidArgument unless it is None or may name a node."""
+    if node is None or (isinstance(node, str) and node):
+        return node
+    raise InvalidArgument(f"node = {node!r}: give a node's name, such as 'n1'")
+
+
+def level_of(consistency: str) -> Level:
+    """Return `consistency` as a level. Raises LevelNotSupported if objects don't have it."""
+    if consistency not in ("one", "quorum", "all"):
+        raise LevelNotSupported(f"consistency = {consistency!r}: objects have the levels 'one', 'quorum' and 'all'")
+    return cast(Level, consistency)

@@ -1,0 +1,68 @@
+"""A client's calls about all objects at once: export, import, and the hand-over before a node is removed."""
+
+import asyncio
+import secrets
+from contextlib import suppress
+from itertools import cycle
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.objects.calls import ObjectCalls
+from aegis_replication._client.objects.handle import level_of, node_of
+from aegis_replication._core.objects.export import count_objects, decode_export, encode_export
+from aegis_replication._core.objects.records import Piece
+from aegis_replication._core.objects.requests import WAIT_MS_MAX, Export, Import, Leave, Wait
+from aegis_replication.errors import ChangeRefused, DeadlineExceeded, ProtocolError, Unavailable
+
+_MERGED_BYTES_PER_SECOND: Final = 100_000  # by a slow node
+
+
+async def export_objects(calls: ObjectCalls, consistency: str, node: str | None, seconds: float) -> bytes:
+    """Return an export of one node's objects, with `seconds` for each step."""
+    what, transfer, now = "export objects", secrets.randbits(60), asyncio.get_running_loop().time
+    gathered = Wait("", "", "gathered", level_of(consistency), {}, WAIT_MS_MAX)
+    await calls.reach(what, gathered, node_of(node), now() + seconds)
+    if node is None:  # other calls may have made the client change its node meanwhile
+        return await export_objects(calls, consistency, calls.last_node, seconds)
+    pieces: list[Piece] = []
+    while not pieces or pieces[-1].seen is None:
+        answer = await calls.read(what, Export("", transfer, len(pieces)), node, now() + seconds)
+        try:
+            pieces.append(msgspec.convert(answer.result, Piece))
+        except msgspec.ValidationError as error:
+            raise ProtocolError(f"{what}: malformed answer of {node}: {error}") from None
+    return encode_export(pieces)
+
+
+async def import_objects(calls: ObjectCalls, export: bytes, consistency: str, node: str | None, seconds: float) -> int:
+    """Have one node merge an export, with `seconds` for each step, and return the number of objects in it."""
+    what, transfer, now = "import objects", secrets.randbits(60), asyncio.get_running_loop().time
+    pieces, node = decode_export(export), node_of(node)
+    spread = Wait("", "", "spread", level_of(consistency), pieces[-1].seen or {}, WAIT_MS_MAX)
+    for piece in pieces:
+        if piece.seen is not None:
+            seconds += len(export) / _MERGED_BYTES_PER_SECOND
+        await calls.read(what, Import("", transfer, piece), node, now() + seconds)
+        node = node or calls.last_node
+    await calls.reach(what, spread, node, now() + seconds)
+    return count_objects(pieces)
+
+
+async def hand_over_objects(calls: ObjectCalls, node: NodeId, address: str, others: list[str], deadline: float) -> None:
+    """Stop the updates at `node`, and wait until a node at `others` has all its changes. Raises ChangeRefused."""
+    what, now = f"hand over the objects of {node}", asyncio.get_running_loop().time
+    for other in cycle(others):
+        with suppress(Unavailable, DeadlineExceeded):
+            left = await calls.read(what, Leave(""), address, min(deadline, now() + calls.ask_seconds(address)))
+            arrived = Wait("", "", "spread", "one", left.marks, WAIT_MS_MAX)
+            due = min(deadline, now() + calls.ask_seconds(other))
+            if (await calls.read(what, arrived, other, due)).result is None:
+                return
+        if now() >= deadline:
+            break
+    raise ChangeRefused(
+        f"{node} has changes of objects that no other node shows. Let it reach its peers; or save them by "
+        f"`aegis crdt export FILE --node {node} --consistency one`, import that at another node, and ask again"
+    )

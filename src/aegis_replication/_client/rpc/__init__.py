@@ -1,0 +1,1 @@
+"""Requests to one Raft group: connections, leader discovery, sessions and retries."""

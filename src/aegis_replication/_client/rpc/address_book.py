@@ -1,0 +1,57 @@
+"""The addresses that a client knows: those that it was given, and those that nodes advertise."""
+
+from collections.abc import Container, Iterable, Mapping
+from typing import Any
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._client.rpc.endpoints import ENDPOINTS_MAX
+from aegis_replication.transport.addresses import is_unreachable
+
+
+class AddressBook:
+    """Learns the addresses of nodes, and forgets those of nodes that have moved or were removed.
+
+    A given address is still dialed after its node has left, since it may lead to another node later.
+    """
+
+    __slots__ = ("_given", "_term", "endpoints", "former", "owners")
+
+    def __init__(self, given: Iterable[str]) -> None:
+        self.endpoints = list(given)  # the addresses to dial; changed in place
+        self.owners: dict[str, NodeId] = {}  # the node that last advertised each endpoint
+        self.former: set[str] = set()  # endpoints whose node has moved or was removed
+        self._given = frozenset(self.endpoints)
+        self._term = 0  # of the latest leader that has reported the members
+
+    def add(self, addresses: Mapping[NodeId, str]) -> None:
+        """Note the addresses that nodes advertise. Beyond ENDPOINTS_MAX, the oldest are dropped."""
+        self.owners |= {address: node for node, address in addresses.items()}
+        self._keep([*dict.fromkeys([*self.endpoints, *addresses.values()])][-ENDPOINTS_MAX:])
+
+    def note_status(self, report: Mapping[str, Any], home: GroupId, connected: Container[str]) -> None:
+        """Note the addresses in a node's status. If the node leads `home`, forget former ones unless `connected`."""
+        addresses = known_addresses(report)
+        self.add(addresses)
+        if own := report.get("client_address"):
+            addresses[report["node"]] = own
+            if own in self.endpoints:
+                self.owners[own] = report["node"]
+        group = report.get("groups", {}).get(str(home), {})
+        members = {node for role in ("voters", "learners", "leaving") for node in group.get(role, ())}
+        if group.get("role") != "leader" or not members or group["term"] < self._term:
+            return
+        self._term = group["term"]
+        self.former = {at for at, node in self.owners.items() if node not in members or addresses.get(node, at) != at}
+        kept = [at for at in self.endpoints if at not in self.former or at in self._given or at in connected]
+        self._keep(kept or self.endpoints)
+
+    def _keep(self, endpoints: list[str]) -> None:
+        """Forget all addresses except `endpoints`."""
+        self.endpoints[:] = endpoints
+        self.owners = {address: self.owners[address] for address in endpoints if address in self.owners}
+
+
+def known_addresses(report: Mapping[str, Any]) -> dict[NodeId, str]:
+    """Return where clients can connect to the other nodes, by a node's status."""
+    addresses: dict[NodeId, str] = report.get("addresses", {})
+    return {node: address for node, address in addresses.items() if not is_unreachable(address)}

@@ -1,0 +1,298 @@
+"""A call while it waits for its answer, and the error that a refusal, or no answer at all, becomes."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Protocol, TypeAlias, get_args
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.session import Session
+from aegis_replication._client.rpc.timeouts import Patience
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import refusal
+from aegis_replication._core.protocol.management import Describe
+from aegis_replication.errors import (
+    UNDECODABLE,
+    AegisError,
+    CommandFailed,
+    DeadlineExceeded,
+    DiskFull,
+    InvalidCommand,
+    LimitExceeded,
+    NotAnInteger,
+    OutcomeUnknown,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    Unauthenticated,
+    Unavailable,
+    WrongObjectType,
+)
+from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
+from aegis_replication.transport.addresses import is_unreachable
+
+Refusal: TypeAlias = Callable[[], AegisError]
+"""Makes the error that every call raises while a client can't be used. Each call gets one of its own."""
+
+LIST_USERS: Final = "list users"  # the only ACCESS call that changes nothing
+
+OPEN_SESSION: Final = "open session"
+"""What the call asks that opens a session. It is never sent again once it may have arrived: a copy that came late would
+revive the session after the cluster has forgotten it, and its sequences could be used a second time."""
+
+
+class Sender(Protocol):
+    """Decides to which node its calls go, and sends them again if need be: the router of one group."""
+
+    patience: Patience  # measures how long its calls wait for answers
+
+    @property
+    def trouble(self) -> str:
+        """What went wrong last, for the error of a call that gets no answer."""
+
+    def on_answered(self, now: float) -> None:
+        """Calls are being answered, by a node that leads."""
+
+    def on_room(self) -> None:
+        """A call was carried out that had been refused before for want of room."""
+
+    def on_refused(self, call: "Call", link: Link, status: int, body: bytes) -> None:
+        """The node behind `link` refused `call`, which had no effect or may be sent again all the same."""
+
+    def on_lost(self, link: Link, reason: str) -> None:
+        """The connection `link` has ended."""
+
+    def stop(self) -> None:
+        """Send nothing again: all calls are about to end."""
+
+    def close(self) -> None:
+        """Cancel all timers."""
+
+
+class Call:
+    """One request until its answer. One future, no task, no timer of its own."""
+
+    __slots__ = (
+        "asked",
+        "begun_at",
+        "body",
+        "deadline",
+        "future",
+        "is_unsure",
+        "kind",
+        "link",
+        "name",
+        "no_room",
+        "number",
+        "on_unknown",
+        "sender",
+        "sequence",
+        "session",
+    )
+
+    def __init__(
+        self,
+        number: int,
+        sender: Sender | None,
+        kind: int,
+        asked: Any,
+        body: bytes,
+        begun_at: float,
+        deadline: float,
+        future: "asyncio.Future[bytes]",
+    ) -> None:
+        self.number = number  # names the request in its reply
+        self.sender = sender  # None: a question to one node, which is never sent again
+        self.kind = kind
+        self.asked = asked  # the command or query as a value: for its encoding and for messages
+        self.name = ""  # what messages call it; "": as `asked` describes itself
+        self.body = body
+        self.begun_at = begun_at
+        self.deadline = deadline
+        self.future = future
+        self.session: Session | None = None  # None: not a write, or one without a place in a session yet
+        self.sequence = 0  # the write's number in its session
+        # The connection by which the call was sent and its answer will come; None: it is not on its way.
+        self.link: Link | None = None
+        # Whether an earlier attempt may have been applied, or may still be.
+        self.is_unsure = False
+        # The last refusal if it was for want of room: a full disk, or too many calls that wait already.
+        self.no_room: AegisError | None = None
+        # Of a write: called just before it ends with an unknown outcome, while it still has its sequence.
+        self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
+
+    def encode_again(self) -> None:
+        """Put the session's present floor into the body of a write, before it is sent once more."""
+        if self.session is not None:
+            self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.asked)
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether the call may have had an effect although no answer came."""
+        if self.kind == wire.ACCESS:
+            return self.asked is not LIST_USERS
+        if self.kind == wire.MANAGE:
+            return not (isinstance(self.asked, Describe) or getattr(self.asked, "is_dry_run", False))
+        return wire.REQUESTS[self.kind].mutates and self.sender is not None
+
+    @property
+    def what(self) -> str:
+        """The call in a few words, for messages."""
+        return self.name or describe(self.asked)
+
+
+class Declined(Unavailable):
+    """A node refused a question that was meant for it alone. `status` and `body` are those of its reply."""
+
+    def __init__(self, link: Link, status: int, body: bytes) -> None:
+        super().__init__(f"{link.address}: {reply_text(body)}")
+        self.link, self.status, self.body = link, status, body
+
+
+class ForeignSession(PermissionDenied):
+    """A session can't be opened because it doesn't begin with `prefix`, as those of the client's user must."""
+
+    def __init__(self, text: str, prefix: bytes) -> None:
+        super().__init__(text)
+        self.prefix = prefix
+
+
+class ShardSplit(Unavailable):
+    """The call `what` was made for an earlier generation of `shard`. None of its attempts has had an effect."""
+
+    def __init__(self, what: str, shard: GroupId) -> None:
+        super().__init__(f"{what}: shard {shard} has split")
+        self.what, self.shard = what, shard
+
+
+_DESCRIBED_BY_KEY: Final = frozenset(get_args(Operation | Get)) - {DeleteRange}
+
+
+def describe(asked: Any) -> str:
+    """Return a command or query in a few words, such as "put b'greeting'"."""
+    if isinstance(asked, str):
+        return asked
+    name = type(asked).__name__
+    words = "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name).strip()
+    keys = keys_of(asked) if type(asked) in _DESCRIBED_BY_KEY else ()
+    if keys and isinstance(keys[0], bytes):
+        return f"{words} {keys[0][:60]!r}"
+    return words
+
+
+# Refusals after which a call is sent again: it had no effect, or its session makes it safe to repeat.
+_REPEATED = frozenset(
+    (
+        wire.NOT_LEADER,
+        wire.OVERLOADED,
+        wire.SESSION_EXPIRED,
+        wire.DROPPED,
+        wire.UNKNOWN,
+        wire.REFUSED,
+        wire.DISK_FULL,
+        wire.MOVED,
+        wire.OUTDATED,
+        wire.BEHIND,
+    )
+)
+
+
+_NO_ROOM: Final[Mapping[int, type[AegisError]]] = {wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
+
+
+def _failed(detail: Any) -> AegisError:
+    """Return the error for a FAILED reply: the type and text of what a user's method raised."""
+    return CommandFailed(str(detail[0]), str(detail[1]))
+
+
+def _too_large(detail: Any) -> AegisError:
+    """Return the error for a LIMIT_EXCEEDED reply."""
+    what, size, limit, unit = detail
+    return LimitExceeded(str(what), int(size), int(limit), str(unit))
+
+
+def _denied(detail: Any) -> AegisError:
+    """Return the error for a DENIED reply."""
+    text, prefix = msgspec.convert(detail, tuple[str, bytes])
+    return ForeignSession(text, prefix) if 0 < len(prefix) < SESSION_BYTES else PermissionDenied(text)
+
+
+_ERRORS: dict[int, Callable[[Any], AegisError]] = {
+    wire.INVALID: lambda detail: InvalidCommand(str(detail)),
+    wire.FAILED: _failed,
+    wire.UNAUTHENTICATED: lambda detail: Unauthenticated(str(detail)),
+    wire.DENIED: _denied,
+    wire.WRONG_TYPE: lambda detail: WrongObjectType(str(detail)),
+    wire.CHANGE_REFUSED: lambda detail: refusal(str(detail[0]), str(detail[1])),
+    wire.LIMIT_EXCEEDED: _too_large,
+    wire.NOT_AN_INTEGER: lambda detail: NotAnInteger(str(detail)),
+}
+
+
+def final_error(status: int, body: bytes) -> AegisError | None:
+    """Return the error that ends a call which was refused with `status`; None if the call is to be sent again."""
+    if status in _REPEATED:
+        return None
+    make = _ERRORS.get(status)
+    try:
+        detail = msgspec.msgpack.decode(body)
+        return make(detail) if make is not None else ProtocolError(f"reply status {status} is unknown: {detail!r}")
+    except (*UNDECODABLE, LookupError, TypeError, ValueError, OverflowError) as error:
+        return ProtocolError(f"malformed reply of status {status}: {error}")
+
+
+def no_room_error(status: int, body: bytes) -> AegisError | None:
+    """Return the error for a refusal for want of room; None for any other refusal.
+
+    The call is sent again, and raises this error only if it times out before there is room.
+    """
+    make = _NO_ROOM.get(status)
+    return make(reply_text(body)) if make is not None else None
+
+
+def unanswered(call: Call, why: str) -> AegisError:
+    """Return the error that ends a call without an answer: OutcomeUnknown unless it surely had no effect."""
+    if call.is_changing and (call.is_unsure or call.link is not None):
+        return OutcomeUnknown(call.what, why)
+    if call.link is not None:
+        return DeadlineExceeded(f"{call.what}: {call.link.address} gave no answer: {why}")
+    if call.no_room is not None:
+        return type(call.no_room)(f"{call.what}: {why}; {call.no_room}")
+    trouble = "there was no connection to it yet" if call.sender is None else call.sender.trouble
+    return Unavailable(f"{call.what}: {why}; {trouble}")
+
+
+UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)
+"""Refusals of a command before it was logged: they don't tell whether an earlier attempt was applied elsewhere."""
+
+
+def refused(call: Call, error: AegisError) -> AegisError:
+    """Return the error that ends a refused call: `error`, or OutcomeUnknown if an earlier attempt may count."""
+    if call.is_changing and (call.is_unsure or call.link is not None):
+        return OutcomeUnknown(call.what, str(error))
+    return error
+
+
+def why_leaderless(status: Mapping[str, Any]) -> str:
+    """Return "knows no leader" with the reason that a node's status gives, if it gives one."""
+    reasons = [status.get("founding"), *status.get("refused_by", {}).values()]
+    return "knows no leader" + next((f": {reason}" for reason in reasons if reason), "")
+
+
+def named_leader(body: bytes) -> tuple[NodeId | None, str | None]:
+    """Return the leader that a NOT_LEADER reply names, and its address if a client can connect to that."""
+    try:
+        leader, address = msgspec.msgpack.decode(body, type=tuple[str | None, str | None])
+    except UNDECODABLE:
+        return None, None
+    return leader, address if address and not is_unreachable(address) else None
+
+
+def reply_text(body: bytes) -> str:
+    """Return the text in the body of a refusal."""
+    try:
+        return str(msgspec.msgpack.decode(body))
+    except UNDECODABLE:
+        return "a malformed reply"

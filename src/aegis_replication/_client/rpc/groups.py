@@ -1,0 +1,107 @@
+"""A client's writes and reads in one Raft group, at each consistency level."""
+
+from collections.abc import Awaitable, Callable
+from functools import cached_property, partial
+from random import Random
+from typing import Any, Final
+
+from aegis_replication._client.rpc.calls import ShardSplit, describe
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.levels import ALL, READINGS, Reading, Voters
+from aegis_replication._client.rpc.locators import Locator
+from aegis_replication._client.rpc.replicas import Replicas
+from aegis_replication._client.rpc.writer import Writer
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import MemberList, Members, decode_members, encode_admin
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    Command,
+    GetMany,
+    Item,
+    KeyValue,
+    Stats,
+    decode_result,
+    encode_query,
+)
+
+_STATS: Final = encode_query(Stats())  # the shortest query about keys and values
+
+
+class Group:
+    """The only group of a cluster, or one generation of a shard. It has its own leader and session.
+
+    Errors call a command or query `name`; "": as it describes itself.
+    """
+
+    def __init__(self, exchange: Exchange, replicas: Replicas, locator: Locator, random: Random) -> None:
+        self._exchange = exchange
+        self.writer = Writer(exchange, locator, random)
+        self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
+        self.router = self.writer.router
+        self._read_replica = partial(replicas.read, locator)
+        self._voters = Voters(self._members, self._read_replica)
+        # Of a shard: takes the place of `wait_shown` once the shard has split.
+        self.wait_shown_in_parts: Callable[[str, float], Awaitable[None]]
+
+    @cached_property
+    def prepare_writer(self) -> Writer:
+        """The writer of Prepare commands. They may wait for locks, and must not fill the window of plain writes."""
+        return self._make_writer()
+
+    @cached_property
+    def commit_writer(self) -> Writer:
+        """The writer of Commit commands. Their sequences wait for other shards, so they too have their own session."""
+        return self._make_writer()
+
+    def is_level_all(self, consistency: str | None) -> bool:
+        """Whether a write of this level must be shown by every voter; None stands for the cluster's default."""
+        return (consistency or self._exchange.consistency_level) == ALL
+
+    async def wait_shown(self, name: str, deadline: float) -> None:
+        """Return when every voter shows all acknowledged writes. Raises NotEverywhere at `deadline`."""
+        try:
+            await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
+        except ShardSplit:
+            await self.wait_shown_in_parts(name, deadline)
+
+    async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
+        """Send a command and return its result. For the level "all", wait until every voter shows it."""
+        call = self.writer.write(command, seconds, name)
+        result = decode_result(type(command), await call.future)
+        if (consistency or self._exchange.consistency_level) == ALL:
+            await self.wait_shown(call.what, call.deadline)
+        return result
+
+    async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
+        """Ask any query as `reading` says, and return the body of its answer. None: by the cluster's default level."""
+        if reading is None:
+            level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
+            reading = READINGS[level]
+        if reading.staleness_ms is not None:
+            self._exchange.check_usable()
+            return await self._read_replica(name or describe(query), encode_query(query), reading.staleness_ms, seconds)
+        call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
+        self.router.send(call)
+        answer = await call.future
+        if reading.is_everywhere:
+            await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
+        return answer
+
+    async def get_many(
+        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+    ) -> list[KeyValue | None]:
+        """Return what `keys` hold, in their order. Large answers take several requests, with `seconds` for each."""
+        found: list[Item | None] = []
+        while len(found) < len(keys):
+            query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
+            found += decode_result(GetMany, await self.ask(query, reading, seconds, name))
+        return [
+            None if item is None else KeyValue(key, item.value, item.version)
+            for key, item in zip(keys, found, strict=True)
+        ]
+
+    async def _members(self, *, timeout: float) -> MemberList:
+        """Return the group's members as its leader sees them."""
+        call = self.router.new_call(wire.ADMIN, Members(), encode_admin(Members()), timeout)
+        self.router.send(call)
+        return decode_members(await call.future)

@@ -1,0 +1,34 @@
+"""Keeps a client with the cluster that it reached first, even if another cluster takes over an address."""
+
+from aegis_replication._core.protocol.wire import Hello
+from aegis_replication.errors import Refused
+
+
+class ClusterIdentity:
+    """The name, kind and origin of a client's cluster, each pinned by the first node that reports it.
+
+    The origin tells clusters of one name apart. Nodes of earlier versions report none.
+    """
+
+    __slots__ = ("_name", "is_sharded", "origin")
+
+    def __init__(self) -> None:
+        self._name: str | None = None
+        self.is_sharded: bool | None = None  # None: no node has answered yet
+        self.origin = 0  # 0: not known yet
+
+    def check(self, address: str, hello: Hello, origin: int) -> None:
+        """Raise Refused if the node at `address` belongs to another cluster; otherwise pin what the node reports."""
+        if self._name not in (None, hello.cluster):
+            other = f"the cluster {hello.cluster!r}, not to {self._name!r}"
+        elif self.is_sharded not in (None, hello.is_sharded):
+            other = f"a cluster {'with' if hello.is_sharded else 'without'} shards"
+        elif origin and self.origin not in (0, origin):
+            other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"
+        else:
+            self._name, self.is_sharded, self.origin = hello.cluster, hello.is_sharded, self.origin or origin
+            return
+        raise Refused(
+            f"{address} belongs to {other}, unlike the first node that this client reached: check the addresses, and "
+            "make a new client"
+        )

@@ -1,0 +1,265 @@
+"""Finds the leader of one group, and its successor while it is silent.
+
+A client learns who leads in two ways. Without a leader it follows the address that a node names, or asks all nodes
+that may hold the group at once.
+
+While a leader is silent it asks the others one after another; calls stay where they are until another node leads. A
+stopped machine, or one behind a black hole, keeps its connections open: without asking, its clients would wait for a
+sign of life long after the others have elected a new leader. Asking decides nothing by itself: answers to calls that
+went elsewhere since are ignored, and sessions make it safe to send writes again.
+"""
+
+import asyncio
+from collections.abc import Callable
+from itertools import cycle
+from math import inf
+from random import Random
+from typing import Final
+
+from aegis_replication._client.rpc.calls import Sender, named_leader
+from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
+from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.locators import LEARN_SECONDS, Locator
+from aegis_replication._client.rpc.timeouts import PATIENCE_MIN_SECONDS, Patience
+from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
+
+HINTS_MAX: Final = 3  # followed one after another before all nodes are asked
+ANSWER_FIRST_SECONDS: Final = 0.05  # for the other nodes to answer once one has said that it knows no leader
+
+SUCCESSOR_FIRST_SECONDS: Final = 0.02  # between one node that is asked for a successor and the next ...
+SUCCESSOR_GROWTH: Final = 1.15  # ... and so much longer each time
+SUCCESSOR_MAX_SECONDS: Final = 0.5
+
+
+class Leadership:
+    """Who leads one group, as far as a client knows."""
+
+    __slots__ = (
+        "_exchange",
+        "_hint",
+        "_learn_due",
+        "_locator",
+        "_on_successor",
+        "_random",
+        "_sender",
+        "_successor_search",
+        "_term",
+        "_timer",
+        "hints_followed",
+        "is_watching",
+        "leader",
+        "patience",
+        "trouble",
+    )
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        sender: Sender,
+        locator: Locator,
+        random: Random,
+        on_successor: Callable[[Link, Link], None],
+    ) -> None:
+        self._exchange = exchange
+        self._sender = sender  # of the group's calls
+        self._locator = locator
+        self._random = random
+        self._on_successor = on_successor  # told the silent leader and the one that leads now
+        self.leader: Link | None = None  # None: to be found
+        self._term = 0  # of the leader, as it says; 0: it wasn't asked
+        self.patience = Patience()
+        self.trouble = "no node has answered yet"  # what went wrong last, for errors
+        self._hint: str | None = None  # address of the leader, as another node says
+        self.hints_followed = 0  # since a call was last carried out
+        self.is_watching = False  # whether `_check` is going to be called
+        self._timer: asyncio.TimerHandle | None = None
+        self._successor_search: asyncio.Task[None] | None = None
+        self._learn_due = inf  # set at the first call: whoever found the leader has just been told
+
+    # --- without a leader ---
+
+    @property
+    def has_hint(self) -> bool:
+        """Whether `find` goes to an address that some node named, rather than ask all nodes."""
+        return self._hint is not None and self.hints_followed < HINTS_MAX
+
+    def on_not_leader(self, link: Link, body: bytes) -> None:
+        """Note whom a node names that doesn't lead. `body` is that of its refusal."""
+        leader, address = named_leader(body)
+        self.trouble = f"{link.address} doesn't lead" + (
+            f", {leader} does" if leader else ", and knows nobody who does"
+        )
+        if address and address != link.address and self.leader in (None, link):
+            self._hint = address
+
+    def forget(self, link: Link) -> None:
+        """Take the node behind `link` for the leader no longer."""
+        if self.leader is link:
+            self.leader = None
+
+    async def find(self, failures: int) -> bool:
+        """Look for the leader once; return whether `leader` is known now.
+
+        The more searches have failed before (`failures`), the longer silent nodes are waited for. Raises Refused or
+        ProtocolError if every node refuses this client.
+        """
+        if self.has_hint:
+            link, term = await self._follow_hint(), 0
+        else:
+            link, term = await self._ask_all(failures)
+        if link is None or not self._exchange.links.has(link):
+            self._locator.on_missed()
+            return False
+        self.leader, self._term = link, term
+        self.patience.timed_call = 0
+        return True
+
+    async def _follow_hint(self) -> Link | None:
+        """Return the connection to the node that was named as the leader; None if it can't be reached."""
+        hint, self._hint = self._hint, None
+        assert hint is not None, "there is no hint to follow"
+        self.hints_followed += 1
+        try:
+            return await self._exchange.links.get(hint, ASK_SECONDS)
+        except (Unavailable, Refused, ProtocolError) as error:
+            self.trouble = str(error)
+            return None
+
+    async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
+        """Ask all candidates at once; return the connection to the first that says it leads, and its term.
+
+        Once one has answered, those that are silent are waited for only as long as the trouble lasts already.
+        """
+        candidates = self._locator.candidates(failures)
+        asking = {self._exchange.spawn(self._ask(address, candidates)) for address in candidates}
+        pending, errors, said, seconds = asking, list[AegisError](), list[str](), None
+        try:
+            while pending:
+                done, pending = await asyncio.wait(pending, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    break
+                for task in done:
+                    try:
+                        link, term = task.result()
+                    except (Unavailable, DeadlineExceeded, Refused, ProtocolError) as error:
+                        errors.append(error)
+                        continue
+                    if link is not None:
+                        return link, term
+                    said = [max([*said, self.trouble], key=len)]  # with a reason, if one of them gave any
+                    seconds = ANSWER_FIRST_SECONDS * 2 ** min(failures, 10)
+        finally:
+            for task in asking:
+                task.cancel()
+                ignore_error(task)
+        self.trouble = "; ".join([*said, *map(str, errors)]) or self.trouble
+        if len(errors) == len(asking) and all(isinstance(error, Refused | ProtocolError) for error in errors):
+            raise errors[0]
+        return None, 0
+
+    async def _ask(self, address: str, candidates: list[str]) -> tuple[Link | None, int]:
+        """Return the connection to the node at `address` and its term if it leads; else note whom it names."""
+        link, claim = await self._locator.ask(address)
+        if claim.is_leader:
+            return link, claim.term
+        self.trouble = f"{address} {claim.text}"
+        if claim.leader_address and claim.leader_address not in candidates:
+            self._hint = claim.leader_address
+        return None, 0
+
+    # --- while the leader is silent ---
+
+    def watch(self) -> None:
+        """Look for a successor whenever the leader is silent for too long, as long as calls wait."""
+        now = self._exchange.loop.time()
+        self._learn_due = min(self._learn_due, now + LEARN_SECONDS)
+        if self.leader is not None:
+            self._learn_addresses(self.leader, now)
+        self._check_at(now + self.patience.seconds)
+
+    def _check_at(self, due: float) -> None:
+        """Have `_check` called at `due`."""
+        self.is_watching = True
+        self._timer = self._exchange.loop.call_at(due, self._check)
+
+    def _check(self) -> None:
+        """Start the search for a successor if the leader has owed an answer for too long."""
+        exchange, leader, patience = self._exchange, self.leader, self.patience
+        if patience.timed_call not in exchange.calls:
+            patience.timed_call = 0  # the call has ended without an answer
+        now = exchange.loop.time()
+        if exchange.calls and leader is not None and now < leader.heard_at + patience.seconds:
+            self._learn_addresses(leader, now)
+            self._check_at(leader.heard_at + patience.seconds)  # spares each busy shard a walk through all calls
+            return
+        if not exchange.has_calls(self._sender):
+            self.is_watching = False
+            return
+        due = now + PATIENCE_MIN_SECONDS
+        if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
+            self._learn_addresses(leader, now)
+            due = max(leader.heard_at, oldest.begun_at) + patience.seconds
+            if due <= now:
+                due = now + patience.seconds
+                if self._successor_search is None or self._successor_search.done():
+                    self._successor_search = exchange.spawn(self._find_successor(leader))
+        self._check_at(due)
+
+    async def _find_successor(self, leader: Link) -> None:
+        """Ask the other nodes in turn, not waiting for silent ones, until one leads or `leader` answers."""
+        exchange, heard_at = self._exchange, leader.heard_at
+        self._locator.on_missed()
+        others = [address for address in self._locator.candidates(0) if address != leader.address]
+        self._random.shuffle(others)
+        pause = SUCCESSOR_FIRST_SECONDS
+        found: asyncio.Future[tuple[Link, int]] = exchange.loop.create_future()
+        asking: set[asyncio.Task[None]] = set()
+        try:
+            for address in cycle(others):
+                task = exchange.spawn(self._ask_for_successor(address, leader, found))
+                asking.add(task)
+                task.add_done_callback(asking.discard)
+                await asyncio.wait({found}, timeout=pause)
+                if leader.heard_at != heard_at or exchange.oldest_call(leader, self._sender) is None:
+                    return
+                if found.done():
+                    self._follow(leader, *found.result())
+                    return
+                pause = min(SUCCESSOR_MAX_SECONDS, pause * SUCCESSOR_GROWTH)
+        finally:
+            for task in asking:
+                task.cancel()
+
+    def _follow(self, leader: Link, successor: Link, term: int) -> None:
+        """Take `successor` for the leader, unless another than the silent `leader` was found meanwhile."""
+        self._term = term
+        if self.leader is leader and self._exchange.links.has(successor):
+            self.trouble = f"{leader.address} was silent, and {successor.address} leads"
+            self.leader = successor
+            self._on_successor(leader, successor)
+
+    async def _ask_for_successor(self, address: str, leader: Link, found: "asyncio.Future[tuple[Link, int]]") -> None:
+        """Set `found` if the node at `address` leads, or names a leader, in a later term than that of `leader`."""
+        try:
+            link, claim = await self._locator.ask(address)
+            if not claim.is_leader:
+                if not claim.leader_address or claim.leader_address == leader.address:
+                    return
+                link = await self._exchange.links.get(claim.leader_address, ASK_SECONDS)
+        except AegisError:
+            return  # it can't be asked; the next one can
+        if claim.term > self._term and link is not leader and not found.done():
+            found.set_result((link, claim.term))
+
+    # --- other nodes ---
+
+    def _learn_addresses(self, leader: Link, now: float) -> None:
+        """Find out now and then which nodes there are, while a leader is in use."""
+        if now >= self._learn_due:
+            self._learn_due = now + LEARN_SECONDS
+            self._exchange.spawn(self._locator.learn_nodes(leader))
+
+    def close(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()

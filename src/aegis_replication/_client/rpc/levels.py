@@ -1,0 +1,124 @@
+"""Consistency levels: which state a read may show, and which nodes must show a write before its call returns."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aegis_replication._base.arguments import real_number
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX, seconds_until
+from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import MemberList
+from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere
+
+ONE: Final = "one"
+QUORUM: Final = "quorum"
+ALL: Final = "all"
+LINEARIZABLE: Final = "linearizable"  # another name of QUORUM
+
+RECHECK_SECONDS: Final = 0.25  # until the leader is asked whether the nodes that don't answer are still voters
+
+_VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configuration
+
+
+class Reading(NamedTuple):
+    """Which node answers a read, and how old its state may be."""
+
+    staleness_ms: int | None = None  # of any replica's answer, 0: as current as the leader's; None: the leader answers
+    is_everywhere: bool = False  # every voter must show it before it is returned
+
+
+READINGS: Final = {
+    ONE: Reading(wire.ANY_AGE_MS),
+    QUORUM: Reading(),
+    LINEARIZABLE: Reading(),
+    ALL: Reading(is_everywhere=True),
+}
+
+
+def reading_of(consistency: str | None, replica: str, max_staleness: float | None) -> Reading | None:
+    """Return how a read is to be answered, by its options; None if none was given: the cluster's default holds then.
+
+    Raises LevelNotSupported or InvalidArgument for options that don't exist or don't fit together.
+    """
+    if consistency is not None and consistency not in READINGS:
+        raise LevelNotSupported(f"consistency = {consistency!r}: reads have the levels 'one', 'quorum' and 'all'")
+    if replica not in (LEADER, ANY):
+        raise InvalidArgument(f"replica={replica!r}: give {LEADER!r} or {ANY!r}")
+    if replica == LEADER and max_staleness is None:
+        return None if consistency is None else READINGS[consistency]
+    if consistency in (ONE, ALL):
+        raise InvalidArgument(f"consistency = {consistency!r} says who answers: leave out replica= and max_staleness=")
+    if max_staleness is None:
+        return Reading(0)
+    seconds = real_number(max_staleness)
+    if seconds is None or not 0.001 <= seconds <= STALENESS_SECONDS_MAX:
+        raise InvalidArgument(
+            f"max_staleness = {max_staleness!r}: give seconds, 0.001 to {STALENESS_SECONDS_MAX:,.0f}, such as 1.0"
+        )
+    return Reading(int(seconds * 1000.0))
+
+
+def check_writing(consistency: str | None) -> None:
+    """Raise LevelNotSupported unless writes can have this level; None stands for the cluster's default."""
+    if consistency not in (None, QUORUM, LINEARIZABLE, ALL):
+        raise LevelNotSupported(
+            f"consistency = {consistency!r}: writes have the levels 'quorum' and 'all'; none is acknowledged by less "
+            "than a majority"
+        )
+
+
+class Voters:
+    """Asks every voter whether it shows what a majority has committed: the last step of calls of the level "all"."""
+
+    __slots__ = ("_members", "_read")
+
+    def __init__(self, members: Callable[..., Awaitable[MemberList]], read: Callable[..., Awaitable[bytes]]) -> None:
+        self._members, self._read = members, read  # of one group; `read` as `Replicas.read`
+
+    async def wait_shown(self, what: str, query: bytes, deadline: float, *, is_read: bool) -> None:
+        """Return when every voter has applied all that was acknowledged before this call.
+
+        Each is asked `query` as a linearizable read, which it answers only then. Raises NotEverywhere, naming those
+        that did not answer by `deadline`; `is_read` says whether `what` was a read.
+        """
+        try:
+            voters = await self._voters(seconds_until(deadline))
+        except AegisError as error:
+            raise NotEverywhere(what, (), str(error), is_read=is_read) from None
+        reads = {
+            node: asyncio.ensure_future(self._read(what, query, 0, seconds_until(deadline), at=(node, address)))
+            for node, address in voters.items()
+        }
+        try:
+            while pending := [read for node, read in reads.items() if node in voters and not read.done()]:
+                _, late = await asyncio.wait(pending, timeout=RECHECK_SECONDS)
+                if late:  # a replica that has moved away meanwhile never answers
+                    with suppress(AegisError):
+                        voters = await self._voters(min(RECHECK_SECONDS, seconds_until(deadline)))
+            missing = tuple(node for node, read in reads.items() if node in voters and _has_failed(read))
+        finally:
+            for read in reads.values():
+                read.cancel()
+                ignore_error(read)
+        if missing:
+            raise NotEverywhere(what, missing, "no answer in time", is_read=is_read)
+
+    async def _voters(self, timeout: float) -> dict[NodeId, str]:
+        """Return where clients connect to each voter, as the leader says."""
+        members = await self._members(timeout=timeout)
+        return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
+
+
+def _has_failed(read: "asyncio.Future[bytes]") -> bool:
+    """Whether a read has ended with an AegisError. ShardSplit and any other error of it are raised."""
+    try:
+        read.result()
+    except ShardSplit:
+        raise
+    except AegisError:
+        return True
+    return False

@@ -1,0 +1,252 @@
+"""The connections of a client: one link for each node in use, made at first use."""
+
+import asyncio
+from collections.abc import Callable, Sequence, Sized
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, Final, NamedTuple, Protocol
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.rpc.dial_slots import dial_slot
+from aegis_replication._client.rpc.identity import ClusterIdentity
+from aegis_replication._client.rpc.loop_end import AtLoopEnd
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import Refused, Unavailable
+from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
+from aegis_replication.transport.dialing import no_answer
+from aegis_replication.transport.kinds import wait_streams_closed
+
+DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after its callers have stopped waiting
+REDIAL_SECONDS: Final = 3.0  # until a caller starts a parallel attempt, in case the earlier ones hang
+SETUP_SECONDS_MAX: Final = 4.0  # the most that counts as distance; a slower handshake met a stalled node
+
+
+class Dialer(Protocol):
+    """Makes connections to the ports of nodes that clients use."""
+
+    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
+        """Return a connection to `address` after its handshake. Raises Unavailable, Refused or ProtocolError."""
+
+
+class Connector(NamedTuple):
+    """The steps of each new connection of a client. A node of another cluster is refused before it sees a token."""
+
+    dialer: Dialer
+    identity: ClusterIdentity
+    log_in: "Callable[[Link], None]"
+
+
+class Link:
+    """One connection to a node, and when the node was heard."""
+
+    __slots__ = ("address", "asked_at", "connection", "heard_at", "is_unverified", "origin", "setup_seconds")
+
+    def __init__(self, address: str, now: float) -> None:
+        self.address = address
+        self.connection: ClientConnection
+        self.heard_at = now  # when the last packet came
+        self.asked_at: float | None = None  # when the node was asked for a sign of life; None: not since `heard_at`
+        self.origin = 0  # of the node's cluster; 0: not reported
+        self.is_unverified = False  # the client knows its cluster's origin, and the node has none yet
+        self.setup_seconds = 0.0  # how long connecting took: two round trips or more
+
+    @property
+    def node(self) -> NodeId:
+        """The name that the node gave in its handshake."""
+        return self.connection.hello.node
+
+    def check_node(self, node: NodeId) -> None:
+        """Raise Unavailable unless the link leads to `node`. A load balancer may have chosen another node."""
+        if self.node != node:
+            raise Unavailable(f"{self.address} leads to {self.node}, not to {node}: check what {node} advertises")
+
+
+class Links:
+    """The links of one client, by address. A link that was lost is made anew at its next use.
+
+    `on_replies` is told the link and the packets that came, `on_lost` the link that has ended and the reason. `calls`
+    holds the owner's unfinished calls.
+    """
+
+    def __init__(
+        self,
+        connector: Connector,
+        calls: Sized,
+        on_replies: Callable[[Link, Sequence[bytes]], None],
+        on_lost: Callable[[Link, str], None],
+    ) -> None:
+        self._dialer, self._identity, self._log_in = connector
+        self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
+        self._links: dict[str, Link] = {}
+        self._attempts: dict[str, dict[asyncio.Task[None], float]] = {}  # by address, each with its start time
+        self._at_loop_end: AtLoopEnd | None = None
+        self._mismatch = ""  # why a node was last taken for another cluster's, if none was accepted since
+        self._is_closed = False
+
+    @property
+    def is_sharded(self) -> bool | None:
+        """Whether the cluster has shards; None before the first handshake."""
+        return self._identity.is_sharded
+
+    @property
+    def replacement(self) -> str:
+        """If only nodes of another cluster answer, the reason for refusing them; otherwise ""."""
+        return "" if self.addresses() else self._mismatch
+
+    async def get(self, address: str, timeout: float, *, allow_unverified: bool = False) -> Link:
+        """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises.
+
+        Raises Refused for a node of another cluster and, unless `allow_unverified`, Unavailable for a node of none.
+        """
+        link = self._links.get(address) or await self._connect(address, timeout)
+        if link.is_unverified and not allow_unverified:
+            raise Unavailable(f"{address} has a new directory and has not joined a cluster yet")
+        return link
+
+    async def _connect(self, address: str, timeout: float) -> Link:
+        """Wait up to `timeout` seconds for a link to `address`, starting an attempt unless a recent one is running."""
+        self._check_open()
+        loop = asyncio.get_running_loop()
+        self._at_loop_end = self._at_loop_end or AtLoopEnd(self._disconnect_if_idle)
+        attempts = self._attempts.setdefault(address, {})
+        if not attempts or loop.time() - max(attempts.values()) >= REDIAL_SECONDS:
+            attempt = loop.create_task(self._dial(address))
+            attempt.add_done_callback(partial(self._on_attempt_ended, address))
+            attempts[attempt] = inf  # until it has a slot
+        ended, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        self._check_open()
+        if link := self._links.get(address):
+            return link
+        for attempt in ended:
+            if not attempt.cancelled():
+                attempt.result()
+        if ended:
+            raise Unavailable(f"{address} closed the connection")
+        why = no_answer(address, timeout) if ":" in address else f"no answer within {timeout:g} s"
+        raise Unavailable(f"{address}: {why}: is a node running there?")
+
+    async def _dial(self, address: str) -> None:
+        """Make a new connection, enter it in the table, and cancel the other attempts for `address`."""
+        now = asyncio.get_running_loop().time
+        attempts, attempt = self._attempts[address], asyncio.current_task()
+        assert attempt is not None, f"dialing {address} outside of a task"
+        async with dial_slot(address, REDIAL_SECONDS):
+            began = attempts[attempt] = now()
+            link = Link(address, began)
+            link.connection = await self._dialer.dial(
+                address,
+                timeout=DIAL_SECONDS,
+                on_replies=partial(self._on_replies, link),
+                on_lost=partial(self._on_lost, link),
+            )
+        link.origin = link.origin or link.connection.hello.origin
+        try:
+            self._check_open()
+            self._verify(link)
+            self._log_in(link)
+        except BaseException:
+            link.connection.close()
+            raise
+        link.heard_at = now()
+        link.setup_seconds = min(link.heard_at - began, SETUP_SECONDS_MAX)
+        self._links[address] = link
+        for other in attempts.keys() - {attempt}:
+            other.cancel()
+
+    def _on_attempt_ended(self, address: str, attempt: "asyncio.Task[None]") -> None:
+        """Forget an attempt to connect."""
+        ignore_error(attempt)
+        del self._attempts[address][attempt]
+        if not self._attempts[address]:
+            del self._attempts[address]
+
+    def _check_open(self) -> None:
+        """Raise Unavailable after `close`."""
+        if self._is_closed:
+            raise Unavailable("this client is closed: make a new one")
+
+    def _verify(self, link: Link) -> None:
+        """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""
+        hello = link.connection.hello
+        try:
+            self._identity.check(link.address, hello, link.origin)
+        except Refused as error:
+            self._mismatch = str(error)
+            raise
+        link.is_unverified = bool(self._identity.origin and not link.origin and hello.features & wire.REPORTS_ORIGIN)
+        if not link.is_unverified:
+            self._mismatch = ""
+
+    def on_origin_notice(self, link: Link, body: bytes) -> None:
+        """Note the origin that a node has learned after its handshake, and drop `link` if it is another cluster's."""
+        link.origin = int.from_bytes(body, "little")
+        if self.has(link):  # otherwise `_dial` is about to verify it
+            try:
+                self._verify(link)
+            except Refused as error:
+                self.drop(link, str(error))
+
+    def travel_seconds(self, address: str) -> float:
+        """Return the time to allow for the distance to `address`: a round trip, plus handshakes without a link."""
+        if link := self._links.get(address):
+            return link.setup_seconds / 2
+        return 1.5 * max((link.setup_seconds for link in self._links.values()), default=0.0)
+
+    def all(self) -> list[Link]:
+        """Return the links that are in use."""
+        return [*self._links.values()]
+
+    def addresses(self) -> dict[NodeId, str]:
+        """Return the address of each verified node's oldest link."""
+        return {link.node: link.address for link in reversed(self._links.values()) if not link.is_unverified}
+
+    def has(self, link: Link) -> bool:
+        """Whether `link` is still in use: not lost, nor replaced by a later one to the same address."""
+        return self._links.get(link.address) is link
+
+    def forget(self, link: Link) -> None:
+        """Remove a broken link from the table."""
+        if self.has(link):
+            del self._links[link.address]
+
+    def drop(self, link: Link, reason: str) -> None:
+        """Close `link` and report it as lost, unless it has ended."""
+        if self.has(link):
+            link.connection.close()
+            self._on_lost(link, reason)
+
+    def _disconnect_if_idle(self) -> None:
+        """Close all connections before their event loop is closed, unless calls still use them."""
+        if not self._calls:
+            for link in self.all():
+                self.drop(link, "the event loop has ended")
+
+    def close(self) -> None:
+        """Close all connections, and stop making new ones."""
+        self._is_closed = True
+        if self._at_loop_end is not None:
+            self._at_loop_end.cancel()
+        for attempt in self._running():
+            if not attempt.get_loop().is_closed():
+                attempt.cancel()
+        links, self._links = self._links, {}
+        for link in links.values():
+            with suppress(RuntimeError):  # the event loop is closed
+                link.connection.close()
+
+    def _running(self) -> "list[asyncio.Task[None]]":
+        """Return the attempts to connect that have not ended."""
+        return [attempt for attempts in self._attempts.values() for attempt in attempts]
+
+    async def wait_closed(self) -> None:
+        """Wait until the attempts and streams that `close` has stopped have ended."""
+        if running := self._running():
+            await asyncio.wait(running)
+        await wait_streams_closed()
+
+
+def ignore_error(future: "asyncio.Future[Any]") -> None:
+    """Keep asyncio from warning about the error of a future that nobody may await."""
+    if future.done() and not future.cancelled():
+        future.exception()

@@ -1,0 +1,155 @@
+"""Connections to nodes of the same program, also to those that run on another thread's event loop."""
+
+import asyncio
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, Final
+
+from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import LimitExceeded, Unavailable
+from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
+from aegis_replication.transport.memory_clients import MemoryClientPort
+
+CLIENT_HELLO: Final = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, features=wire.REPORTS_ORIGIN)
+
+
+class LocalPort:
+    """A node's port in memory, and the event loop on which it must be used."""
+
+    __slots__ = ("__weakref__", "port", "loop")
+
+    def __init__(self, port: MemoryClientPort, loop: asyncio.AbstractEventLoop) -> None:
+        self.port, self.loop = port, loop
+
+
+class LocalDialer:
+    """Connects to the ports in `local_ports` by name, and to every other address through `beyond`, if there is one."""
+
+    def __init__(self, local_ports: Mapping[str, LocalPort], beyond: Dialer | None = None) -> None:
+        self._local_ports, self._beyond = local_ports, beyond
+
+    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
+        """Return a connection to the node whose port has the name `address`. Raises Unavailable or Refused."""
+        found = self._local_ports.get(address)
+        if found is None:
+            if self._beyond is None:
+                raise Unavailable(f"{address} isn't running in this program")
+            return await self._beyond.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
+        if found.loop is asyncio.get_running_loop():
+            return await found.port.connect(CLIENT_HELLO, on_replies=on_replies, on_lost=on_lost)
+        return await _CrossingConnection(found, on_replies, on_lost).open(timeout)
+
+
+class _CrossingConnection:
+    """A connection to a node on another event loop.
+
+    Packets go from one loop to the other once a turn, many at a time. "Near" is the client's loop, "far" the node's.
+    """
+
+    __slots__ = (
+        "_far",
+        "_far_loop",
+        "_found",
+        "_is_closed",
+        "_near_loop",
+        "_on_lost",
+        "_on_replies",
+        "_waiting",
+        "hello",
+    )
+
+    def __init__(self, found: LocalPort, on_replies: OnReplies, on_lost: OnLost) -> None:
+        self.hello = found.port.own
+        self._found = found
+        self._near_loop, self._far_loop = asyncio.get_running_loop(), found.loop
+        self._on_replies, self._on_lost = on_replies, on_lost
+        self._far: ClientConnection
+        self._waiting: list[bytes] = []  # packets that go to the node's loop at the end of this turn
+        self._is_closed = False
+
+    async def open(self, timeout: float) -> "_CrossingConnection":
+        """Connect on the node's loop. Raises Unavailable or Refused."""
+        connecting: Coroutine[Any, Any, ClientConnection] = self._found.port.connect(
+            CLIENT_HELLO, on_replies=self._on_far_replies, on_lost=self._on_far_lost
+        )
+        try:
+            crossing = asyncio.run_coroutine_threadsafe(connecting, self._far_loop)
+        except RuntimeError:  # the node's loop has ended
+            connecting.close()
+            raise Unavailable(f"{self.hello.node} isn't running any more: start it again") from None
+        try:
+            async with asyncio.timeout(timeout):
+                self._far = await asyncio.wrap_future(crossing)
+        except TimeoutError:
+            raise Unavailable(
+                f"{self.hello.node} gave no answer within {timeout:g} s: its event loop is busy"
+            ) from None
+        self.hello = self._far.hello
+        return self
+
+    def send(self, packet: bytes) -> None:
+        """Send one request packet, as `ClientConnection.send` does."""
+        if len(packet) - wire.LENGTH.size > self.hello.limits.request_bytes:
+            raise LimitExceeded("a request", len(packet) - wire.LENGTH.size, self.hello.limits.request_bytes)
+        if self._is_closed:
+            return
+        self._waiting.append(packet)
+        if len(self._waiting) == 1:
+            self._near_loop.call_soon(self._hand_over)
+
+    def _hand_over(self) -> None:
+        """Pass the packets of this turn to the node's loop."""
+        packets, self._waiting = self._waiting, []
+        if packets and not self._is_closed:
+            self._call_far(self._send_far, packets)
+
+    def _call_far(self, what: object, *arguments: object) -> None:
+        """Call a function on the node's loop; if that loop has ended, the connection is lost."""
+        try:
+            self._far_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]
+        except RuntimeError:  # the node's loop has ended, and could not say so
+            self._near_loop.call_soon(self._lose, f"{self.hello.node} isn't running any more")
+
+    def close(self) -> None:
+        """End the connection, as `ClientConnection.close` does."""
+        if not self._is_closed:
+            self._hand_over()
+            self._is_closed = True
+            self._call_far(self._close_far)
+
+    def _on_near_replies(self, packets: list[bytes]) -> None:
+        """Hand replies to the client, on its own loop."""
+        if not self._is_closed:
+            self._on_replies(packets)
+
+    def _lose(self, reason: str) -> None:
+        """Tell the client, on its own loop, that the connection has ended."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._on_lost(reason)
+
+    # --- on the node's loop ---
+
+    def _send_far(self, packets: Sequence[bytes]) -> None:
+        """Send packets on the node's loop."""
+        for packet in packets:
+            self._far.send(packet)
+
+    def _close_far(self) -> None:
+        """Close the connection on the node's loop."""
+        self._far.close()
+
+    def _on_far_replies(self, packets: list[bytes]) -> None:
+        """Pass replies to the client's loop."""
+        self._call_near(self._on_near_replies, packets)
+
+    def _on_far_lost(self, reason: str) -> None:
+        """Tell the client's loop that the node has ended the connection."""
+        self._call_near(self._lose, reason)
+
+    def _call_near(self, what: object, *arguments: object) -> None:
+        """Call a function on the client's loop."""
+        try:
+            self._near_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]
+        except RuntimeError:  # the client's loop has ended: nobody waits
+            pass

@@ -1,0 +1,123 @@
+"""Where a client looks for a group, and how it asks a node who leads it: the home group, or a shard."""
+
+from contextlib import suppress
+from typing import Final, NamedTuple, Protocol
+
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+from aegis_replication._client.rpc.address_book import known_addresses
+from aegis_replication._client.rpc.calls import Declined, named_leader, why_leaderless
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, decode_members, encode_admin
+from aegis_replication.errors import AegisError
+from aegis_replication.shard.map import Shard
+
+LEARN_SECONDS: Final = 5.0  # until a client in use asks again who the nodes are: they may be replaced meanwhile
+MISSED_SECONDS: Final = 0.5  # between two requests for routes while shards aren't found
+WIDE_SEARCH_EVERY: Final = 4  # of so many searches for a shard, one asks all nodes: a move's source is no wanted voter
+
+_MEMBERS: Final = encode_admin(Members())
+
+
+class Claim(NamedTuple):
+    """What a node says about the leader of a group."""
+
+    is_leader: bool  # the node itself
+    term: int = 0  # 0: not told
+    leader_address: str | None = None  # where clients connect to another node that leads, if it is known
+    text: str = ""  # for errors, such as "says that n2 leads"
+
+
+class Locator(Protocol):
+    """Knows which nodes may hold one group, and how requests name it."""
+
+    group: GroupId
+    generation: bytes  # stands before the body of commands, queries and reads; empty unless the group is a shard
+    label: str  # stands before what errors say of the group
+
+    def candidates(self, failures: int) -> list[str]:
+        """Return the addresses at which to look for the group, after `failures` searches in vain."""
+
+    async def ask(self, address: str) -> tuple[Link, Claim]:
+        """Return the connection to the node at `address`, and who leads by its word. Raises as `Exchange.ask_node`."""
+
+    def on_missed(self) -> None:
+        """Note that the group, or its leader, wasn't where it was looked for."""
+
+    async def learn_nodes(self, leader: Link) -> None:
+        """Find out which nodes the cluster has now."""
+
+
+class HomeLocator:
+    """The Locator of the group that is on every node: the only group, or the catalog of a sharded cluster."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self.group = DATA_GROUP  # until a node has been asked, which comes before any call to a leader
+        self.generation = b""
+        self.label = ""
+
+    def candidates(self, failures: int) -> list[str]:
+        """Return the addresses of all known nodes."""
+        return self._exchange.endpoints
+
+    async def ask(self, address: str) -> tuple[Link, Claim]:
+        """Return the connection to the node at `address`, and who leads by its status."""
+        link, report = await self._exchange.ask_status(address)
+        if self._exchange.links.is_sharded:
+            self.group = CATALOG_GROUP
+        group = report.get("groups", {}).get(str(self.group), {})
+        leader = group.get("leader")
+        text = why_leaderless(report) if leader is None else f"says that {leader} leads"
+        term = int(group.get("term", 0))
+        return link, Claim(group.get("role") == "leader", term, known_addresses(report).get(leader), text)
+
+    def on_missed(self) -> None:
+        """Do nothing: each status has named the other nodes already."""
+
+    async def learn_nodes(self, leader: Link) -> None:
+        """Ask the leader for its status: it names the other nodes, which `Exchange` remembers."""
+        with suppress(AegisError):  # other checks look after a leader that doesn't answer
+            await self._exchange.ask_status(leader.address)
+
+
+class ShardLocator:
+    """The Locator of a shard. It asks nodes for the shard's members, since a status would describe all their shards."""
+
+    def __init__(self, exchange: Exchange, routes: RouteTable, shard: Shard) -> None:
+        self._exchange, self._routes = exchange, routes
+        self.group = shard.id
+        self.generation = wire.GENERATION.pack(shard.generation)
+        self.label = f"shard {shard.id}: "
+
+    def candidates(self, failures: int) -> list[str]:
+        """Return the addresses of the shard's wanted voters; after failures, now and then those of all nodes."""
+        voters = self._routes.voter_addresses(self.group)
+        if voters and failures % WIDE_SEARCH_EVERY != 1:
+            return voters
+        return [*dict.fromkeys([*voters, *self._exchange.endpoints])]
+
+    async def ask(self, address: str) -> tuple[Link, Claim]:
+        """Return the connection to the node at `address`, and who leads: only a leader tells the members."""
+        try:
+            link, body = await self._exchange.ask_node(address, wire.ADMIN, self.group, _MEMBERS, "members")
+        except Declined as declined:
+            if declined.status == wire.MOVED:
+                self.on_missed()
+                return declined.link, Claim(False, text="has no copy")
+            if declined.status != wire.NOT_LEADER:
+                raise
+            leader, leader_address = named_leader(declined.body)
+            text = f"says that {leader} leads" if leader else "knows no leader"
+            return declined.link, Claim(False, 0, leader_address, text)
+        return link, Claim(True, decode_members(body).term)
+
+    def on_missed(self) -> None:
+        """Have newer routes fetched, unless that was done a moment ago."""
+        self._routes.refresh(MISSED_SECONDS)
+
+    async def learn_nodes(self, leader: Link) -> None:
+        """Have newer routes fetched, unless that was done lately for another shard."""
+        self._routes.refresh(LEARN_SECONDS)

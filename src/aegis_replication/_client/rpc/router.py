@@ -1,0 +1,216 @@
+"""Sends the calls of one group to its leader, and sends them again until they are answered or time out."""
+
+import asyncio
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final
+
+from aegis_replication._client.rpc.calls import Call, ShardSplit, no_room_error, refused, reply_text
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.leadership import Leadership
+from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.locators import Locator
+from aegis_replication._client.rpc.timeouts import pause_seconds
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import ProtocolError, Refused
+
+CROWDED_SECONDS: Final = 1.0  # since a call found no room: until then an answer to another is no reason to hurry
+
+# Refused for want of room, calls go out again little by little: so many bytes at first, until one of them is accepted,
+# and a large one no sooner than this rate allows. Sent all at once, they would take the leader's time for nothing.
+PROBE_BYTES: Final = 64 * 1024
+PROBE_BYTES_PER_SECOND: Final = 1024 * 1024
+PAUSE_LARGE_MAX_SECONDS: Final = 2.0
+
+
+class Router:
+    """The calls of one client to one group.
+
+    A call that is sent twice never happens twice: a write carries its place in a session, a query changes nothing.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        locator: Locator,
+        random: Random,
+        *,
+        on_session_expired: Callable[[Call], None],
+    ) -> None:
+        self._exchange = exchange
+        self._locator = locator
+        self._random = random
+        self._on_session_expired = on_session_expired  # told a write whose session the cluster has forgotten
+        self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
+        self.patience = self._leadership.patience
+        self._waiting: list[Call] = []  # to be sent as soon as there is a leader, and no pause
+        self._search: asyncio.Task[None] | None = None  # for a leader
+        self._pause: asyncio.TimerHandle | None = None
+        self._failures = 0  # pauses made since the last answer, or in all of a time when many calls find no room
+        self._crowded_until = 0.0
+        self._is_probing = False  # calls found no room, and none of them has been accepted since
+        exchange.senders.append(self)
+
+    @property
+    def trouble(self) -> str:
+        """What went wrong last, for the error of a call that gets no answer."""
+        return self._locator.label + self._leadership.trouble
+
+    def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
+        """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
+        call = self._exchange.new_call(self, kind, asked, body, timeout, is_internal=is_internal)
+        if not self._leadership.is_watching:
+            self._leadership.watch()
+        return call
+
+    def send(self, call: Call) -> None:
+        """Send a call to the leader, now or as soon as there is one."""
+        leader = self._leadership.leader
+        if leader is not None:
+            self._exchange.send(call, leader, self._locator.group, self._locator.generation)
+        else:
+            self._waiting.append(call)
+            self._send_waiting()
+
+    # --- what comes back ---
+
+    def on_answered(self, now: float) -> None:
+        """Begin with the shortest pause again, unless many calls find no room."""
+        self._leadership.hints_followed = 0
+        if now >= self._crowded_until:
+            self._failures = 0
+
+    def on_room(self) -> None:
+        """Send all calls that wait: one was carried out that had found no room before."""
+        self._is_probing = False
+        if self._waiting and self._pause is not None:
+            self._pause.cancel()
+            self._end_pause()
+
+    def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
+        """Keep a call that the node behind `link` refused, and send it again: elsewhere, or after a pause."""
+        if status == wire.SESSION_EXPIRED:
+            self._on_session_expired(call)
+        elif status == wire.NOT_LEADER:
+            self._waiting.append(call)
+            self._leadership.on_not_leader(link, body)
+            self._leave(link)
+        elif status == wire.MOVED:  # the session has moved with the shard, so the call keeps its place in it
+            self._waiting.append(call)
+            self._leadership.trouble = f"{link.address} says that it has moved"
+            self._locator.on_missed()
+            self._start_pause()
+            self._leave(link)
+        elif status == wire.OUTDATED:
+            self._exchange.fail(call, ShardSplit(call.what, self._locator.group))
+        elif status == wire.UNKNOWN:
+            call.is_unsure = True
+            self._waiting.append(call)
+            self._leadership.trouble = f"{link.address}: {reply_text(body)}"
+            self._leave(link)
+        else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
+            self._leadership.trouble = f"{link.address}: {reply_text(body)}"
+            call.no_room = no_room_error(status, body)
+            if call.no_room is not None:
+                self._crowded_until = link.heard_at + CROWDED_SECONDS
+                self._is_probing = True
+            call.encode_again()
+            self._waiting.append(call)
+            self._start_pause()
+
+    def on_lost(self, link: Link, reason: str) -> None:
+        """Send again what was on its way by a connection that has ended."""
+        self._leadership.trouble = reason
+        self._waiting += self._exchange.recall(link, self)
+        self._leave(link)
+
+    def _on_successor(self, leader: Link, successor: Link) -> None:
+        """Send `successor` what the silent `leader` has not answered."""
+        self._waiting += self._exchange.recall(leader, self)
+        self._send_all()
+
+    def _leave(self, link: Link) -> None:
+        """Look for another leader than the node behind `link`, if calls wait."""
+        self._leadership.forget(link)
+        if self._waiting:
+            self._send_waiting()
+
+    # --- calls that wait ---
+
+    def _send_waiting(self) -> None:
+        """Send the calls that wait unless a pause is on, or look for a leader first."""
+        if self._pause is not None or self._exchange.is_closed:
+            return
+        if self._leadership.leader is not None:
+            self._send_all()
+        elif self._exchange.calls and (self._search is None or self._search.done()):
+            self._search = self._exchange.spawn(self._find_leader())
+
+    def _send_all(self) -> None:
+        """Send the leader all calls that wait; only the first of them after calls found no room."""
+        leader = self._leadership.leader
+        assert leader is not None, f"{len(self._waiting)} calls are to be sent, and nobody leads"
+        waiting, self._waiting = self._waiting, []
+        sent_bytes = 0
+        for position, call in enumerate(waiting):
+            if self._is_probing and sent_bytes >= PROBE_BYTES:
+                self._waiting = waiting[position:]
+                self._start_pause()
+                return
+            if call.number in self._exchange.calls:
+                sent_bytes += len(call.body)
+                self._exchange.send(call, leader, self._locator.group, self._locator.generation)
+
+    async def _find_leader(self) -> None:
+        """Look for the leader until it is found or no call waits, and send it what waits."""
+        while self._waiting:
+            try:
+                is_found = await self._leadership.find(self._failures)
+            except (Refused, ProtocolError) as error:  # every node refuses this client
+                is_found = False
+                waiting, self._waiting = self._waiting, []
+                for call in waiting:
+                    self._exchange.fail(call, refused(call, error) if call.session is not None else error)
+            if is_found:
+                self._send_all()
+                return
+            if not self._leadership.has_hint:
+                self._leadership.hints_followed = 0
+                await asyncio.sleep(self._next_pause_seconds())
+            self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
+
+    # --- pauses ---
+
+    def _start_pause(self) -> None:
+        """Keep the calls that wait for a moment, unless a pause is on."""
+        if self._pause is None and not self._exchange.is_closed:
+            seconds = self._next_pause_seconds()
+            if self._is_probing and self._waiting:
+                size_bytes = len(self._waiting[0].body)
+                seconds = max(seconds, min(size_bytes / PROBE_BYTES_PER_SECOND, PAUSE_LARGE_MAX_SECONDS))
+            self._pause = self._exchange.loop.call_later(seconds, self._end_pause)
+
+    def _end_pause(self) -> None:
+        """Send the calls that have waited for the end of the pause."""
+        self._pause = None
+        if self._waiting:
+            self._send_waiting()
+
+    def _next_pause_seconds(self) -> float:
+        """Return a longer pause each time until an answer comes."""
+        self._failures += 1
+        return pause_seconds(self._failures, self._random)
+
+    # --- the end ---
+
+    def stop(self) -> None:
+        """Look for no leader, and forget the calls that wait: they are about to end."""
+        if self._search is not None:
+            self._search.cancel()
+        self._waiting.clear()
+
+    def close(self) -> None:
+        """Cancel all timers."""
+        if self._pause is not None:
+            self._pause.cancel()
+        self._leadership.close()

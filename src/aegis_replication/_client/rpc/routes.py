@@ -1,0 +1,194 @@
+"""What a client knows of a cluster's shards: whether there are any, their map, and the addresses of the nodes."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from math import inf
+from random import Random
+from typing import Any, Final
+
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.calls import Call, Declined, why_leaderless
+from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
+from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.timeouts import Patience, pause_seconds
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import Routes, decode_routes
+from aegis_replication.errors import AegisError, ProtocolError, Refused, Unavailable
+from aegis_replication.shard.map import ShardMap
+from aegis_replication.transport.addresses import is_unreachable
+
+NEXT_NODE_SECONDS: Final = 0.1  # for a node to answer with its routes before the next one is asked, too
+
+
+class RouteTable:
+    """Fetches the shard map from any node, for all calls of a client at once.
+
+    It is the `Sender` of the calls that wait for the map. They are never sent, and time out like any other.
+    """
+
+    def __init__(self, exchange: Exchange, random: Random) -> None:
+        self._exchange, self._random = exchange, random
+        self.map: ShardMap | None = None  # None: not fetched yet, or the cluster has no shards
+        self._revision = 0
+        self._addresses: dict[NodeId, str] = {}
+        self._waiting: list[Call] = []
+        self._fetching: asyncio.Task[None] | None = None
+        self._fetched_at = -inf
+        self._is_status_due = True  # a node's status has the cluster's default level, which a restart may change
+        self.trouble = "no node has answered yet"
+        self.patience = Patience()
+        exchange.senders.append(self)
+
+    async def fetch(self, asked: Any, timeout: float) -> float:
+        """Wait until a node has said which shards there are, and return the seconds that are left of `timeout`.
+
+        Raises Unavailable, which names the call `asked`, if none has in time; Refused or ProtocolError if all refuse.
+        """
+        call = self._exchange.new_call(self, wire.ROUTES, asked, b"", timeout)
+        self._waiting.append(call)
+        self.refresh(0.0)
+        await call.future
+        return seconds_until(call.deadline)
+
+    def refresh(self, age_seconds: float) -> None:
+        """Fetch the map in the background, unless that is under way or was tried in the last `age_seconds`."""
+        loop = self._exchange.loop
+        is_idle = self._fetching is None or self._fetching.done()
+        if is_idle and loop.time() >= self._fetched_at + age_seconds and not self._exchange.is_closed:
+            self._fetching = self._exchange.spawn(self._fetch_for_all())
+
+    def voter_addresses(self, shard: GroupId) -> list[str]:
+        """Return the known addresses of the nodes that should hold `shard`. One in use goes before an announced one."""
+        assert self.map is not None, f"shard {shard} without a map"
+        addresses = self._addresses | self._exchange.links.addresses()
+        return [addresses[node] for node in self.map[shard].voters if node in addresses]
+
+    def all_addresses(self) -> list[str]:
+        """Return all known addresses of nodes, also if they are more than the client keeps as endpoints."""
+        return [*dict.fromkeys([*self._addresses.values(), *self._exchange.endpoints])]
+
+    # --- fetching ---
+
+    async def _fetch_for_all(self) -> None:
+        """Ask the nodes once, and again after pauses as long as calls wait; then end those calls."""
+        exchange, failures = self._exchange, 0
+        while errors := await self._fetch_once():
+            if all(isinstance(error, Refused | ProtocolError) for error in errors):
+                for call in self._waiting:
+                    exchange.fail(call, errors[0])
+            self._waiting = [call for call in self._waiting if not call.future.done()]
+            if not self._waiting:
+                return
+            failures += 1
+            await asyncio.sleep(pause_seconds(failures, self._random))
+        waiting, self._waiting = self._waiting, []
+        for call in waiting:
+            exchange.end(call)
+            if not call.future.done():
+                call.future.set_result(b"")
+
+    async def _fetch_once(self) -> list[AegisError]:
+        """Learn from a handshake whether there are shards, and then their map. Returns the errors if no node told."""
+        exchange, links = self._exchange, self._exchange.links
+        self._fetched_at = exchange.loop.time()
+        errors = []
+        if links.is_sharded is None:
+            errors = await self._ask_any(partial(links.get, timeout=ASK_SECONDS), exchange.endpoints, 0.0)
+        if not links.is_sharded:
+            return errors
+        connected = set(links.addresses().values())
+        addresses = sorted(exchange.endpoints, key=lambda address: (address not in connected, self._random.random()))
+        return await self._ask_any(self._ask_routes, addresses, NEXT_NODE_SECONDS)
+
+    async def _ask_any(
+        self, ask: Callable[[str], Coroutine[Any, Any, Any]], addresses: Sequence[str], next_seconds: float
+    ) -> list[AegisError]:
+        """Run `ask` for one address after another until it succeeds; return all its errors if it never does.
+
+        The next node is asked when one has failed, or has been silent for `next_seconds`; with 0, all are at once.
+        """
+        left, asking, errors = [*addresses], set[asyncio.Task[Any]](), list[AegisError]()
+        try:
+            while left or asking:
+                if left:
+                    task = self._exchange.spawn(ask(left.pop(0)))
+                    task.add_done_callback(ignore_error)
+                    asking.add(task)
+                if left and not next_seconds:
+                    continue
+                timeout = next_seconds if left else None
+                done, asking = await asyncio.wait(asking, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    try:
+                        task.result()
+                    except AegisError as error:
+                        errors.append(error)
+                        self.trouble = "; ".join(map(str, errors))
+                    else:
+                        return []
+        finally:
+            for task in asking:
+                task.cancel()
+        return errors
+
+    async def _ask_routes(self, address: str) -> None:
+        """Take the routes of the node at `address`. Raises Unavailable while that node knows no shards."""
+        report: dict[str, Any] = {}
+        if self._is_status_due:
+            _, report = await self._exchange.ask_status(address)
+        try:
+            _, body = await self._exchange.ask_node(address, wire.ROUTES, CATALOG_GROUP, b"", "routes")
+        except Declined:
+            if report and not report.get("groups", {}).get(str(CATALOG_GROUP), {}).get("leader"):
+                raise Unavailable(f"{address} has no shards yet, and {why_leaderless(report)}") from None
+            raise
+        self._is_status_due = False
+        self._adopt(decode_routes(body), address)
+
+    def _adopt(self, routes: Routes, address: str) -> None:
+        """Note the addresses in `routes`, and their map unless a newer one is known."""
+        found = ShardMap(routes.strategy, routes.shards)
+        if self.map is not None and not _are_of_one_cluster(found, self.map):
+            why = f"{address} has other shards than the cluster had at this client's first call: make a new client"
+            self._exchange.refuse(partial(Refused, why))
+            return
+        if (len(found), routes.revision) >= (len(self.map or ()), self._revision):
+            self.map, self._revision = found, routes.revision
+        reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
+        self._addresses |= reachable
+        self._exchange.addresses.add(reachable)
+
+    # --- as a Sender ---
+
+    def on_answered(self, now: float) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_room(self) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
+        """Do nothing: no call of this sender goes to a node."""
+
+    def on_lost(self, link: Link, reason: str) -> None:
+        """Ask for a status with the next routes: the node may start again with other settings."""
+        self._is_status_due = True
+
+    def stop(self) -> None:
+        """Forget the calls that wait: they are about to end."""
+        self._waiting.clear()
+
+    def close(self) -> None:
+        """Do nothing: this sender has no timers."""
+
+
+def _are_of_one_cluster(one: ShardMap, other: ShardMap) -> bool:
+    """Whether moves and splits can have made one of two maps out of the other."""
+    earlier, later = sorted((one, other), key=len)
+    return one.strategy == other.strategy and all(
+        (new := later.get(old.id)) is not None
+        and new.start == old.start
+        and (new.generation == old.generation if new.end == old.end else new.generation > old.generation)
+        for old in earlier
+    )

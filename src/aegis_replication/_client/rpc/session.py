@@ -1,0 +1,59 @@
+"""A client's session: which sequence the next write gets, and up to which one every write has ended."""
+
+from collections.abc import Callable
+from typing import Any
+
+from aegis_replication._base.ids import SessionId
+
+
+class Session:
+    """The sequences of one session. Sequence 0 opens it, writes count from 1.
+
+    The cluster remembers the results of as many writes above the floor as its window holds. So a write that comes
+    twice is recognised as long as no more are on their way.
+    """
+
+    __slots__ = ("_answered", "_window", "floor", "id", "is_open", "next_sequence", "on_expired")
+
+    def __init__(self, session: SessionId) -> None:
+        self.id = session
+        self.is_open = False  # whether the cluster knows the session, as far as this client was told
+        self.on_expired: Callable[[Any], None]  # set by its writer; takes a call that was answered SESSION_EXPIRED
+        self.next_sequence = 1
+        # The lowest sequence whose write still waits. Only rises. Invariant: 1 <= floor <= next_sequence.
+        self.floor = 1
+        # Sequences above the floor whose writes have ended. Invariant: each is in (floor, next_sequence).
+        self._answered: set[int] = set()
+        self._window = 0  # so many sequences from the floor on may be in use
+
+    def open(self, window: int) -> None:
+        """Note that the cluster knows the session now, and remembers `window` results."""
+        assert window > 0, f"a session with a window of {window}"
+        self.is_open, self._window = True, window
+
+    def expire(self) -> None:
+        """Note that the cluster has forgotten the session."""
+        self.is_open = False
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another write may be sent before an answer comes."""
+        return self.next_sequence < self.floor + self._window
+
+    def take_sequence(self) -> int:
+        """Return the sequence of a new write."""
+        assert self.has_room, f"sequence {self.next_sequence} is beyond the window that begins at {self.floor}"
+        sequence = self.next_sequence
+        self.next_sequence += 1
+        return sequence
+
+    def on_answered(self, sequence: int) -> None:
+        """Note that the write of `sequence` has ended, and raise the floor if it was the lowest."""
+        if sequence != self.floor:
+            self._answered.add(sequence)
+            return
+        answered, floor = self._answered, sequence + 1
+        while answered and floor in answered:
+            answered.remove(floor)
+            floor += 1
+        self.floor = floor

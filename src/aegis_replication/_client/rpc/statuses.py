@@ -1,0 +1,66 @@
+"""Asks every node that a client knows for its status."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.links import SETUP_SECONDS_MAX
+from aegis_replication.errors import AegisError
+
+
+class NodeStatus(msgspec.Struct, frozen=True):
+    """What one node says of itself, or why it gave no answer. Returned by `Client.status`."""
+
+    address: str  # at which the node was asked
+    report: dict[str, Any] = {}  # all that the node says, as `aegis status -o json` prints it; empty after an error
+    error: str = ""  # why there is no report; "" when there is one
+
+    @property
+    def node(self) -> NodeId | None:
+        """The node's name, such as "n1"; None when it gave no answer."""
+        return self.report.get("node")
+
+    @property
+    def role(self) -> str:
+        """The node's role: "leader", "follower", "candidate" ...; "unreachable" when it gave no answer."""
+        group: dict[str, str] = next(iter(self.report.get("groups", {}).values()), {})
+        return group.get("role", "unreachable")
+
+    @property
+    def object_count(self) -> int:
+        """How many CRDT objects the node holds; 0 when it gave no answer."""
+        return int(self.report.get("objects", {}).get("count", 0))
+
+
+async def ask_statuses(exchange: Exchange, seconds: float, *, is_adaptive: bool) -> tuple[NodeStatus, ...]:
+    """Return one status of each node, ordered by name. Former addresses that don't answer are left out.
+
+    Each node has `seconds` to answer; with `is_adaptive`, only as much of that time as its distance needs.
+    """
+
+    async def ask(address: str) -> NodeStatus:
+        """Return the status of the node at `address`, or why it gave none."""
+        timeout = min(seconds, exchange.ask_seconds(address)) if is_adaptive else seconds
+        try:
+            _, report = await exchange.ask_status(address, timeout, allow_unverified=True)
+        except AegisError as error:
+            return NodeStatus(address, error=str(error))
+        return NodeStatus(address, report)
+
+    if is_adaptive:
+        with suppress(AegisError):  # each status reports the error
+            await exchange.wait_connected(min(seconds, SETUP_SECONDS_MAX))
+    book, asked = exchange.addresses, dict[str, NodeStatus]()
+    while missing := [address for address in book.endpoints if address not in asked]:
+        asked.update(zip(missing, await asyncio.gather(*map(ask, missing)), strict=True))
+    found = {status.node: status for status in reversed(asked.values()) if status.node}
+    for address in book.endpoints:
+        owner = found.get(book.owners.get(address, ""))
+        has_moved = owner is not None and owner.report.get("client_address", address) != address
+        if not (asked[address].node or has_moved or address in book.former):
+            found.setdefault(address, asked[address])
+    return tuple(found[name] for name in sorted(found))

@@ -1,0 +1,82 @@
+"""Tokens at a client: how they are made and found, and on which connections they are shown."""
+
+import os
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from aegis_replication._client.rpc.links import Link
+from aegis_replication._core.auth.rules import token_bytes
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import ConfigError, Refused
+from aegis_replication.transport.addresses import is_loopback, parse_address
+from aegis_replication.transport.client_connection import ClientConnection
+from aegis_replication.transport.credential_files import check_private, decode_text
+from aegis_replication.transport.tls import Tls
+
+_FILE_BYTES_MAX: Final = 4096
+
+
+def new_token() -> str:
+    """Return a token with 256 random bits. Its colon keeps it from being taken for a user's name, and logged."""
+    return "aegis:" + secrets.token_hex(32)
+
+
+def find_token(path: str) -> str:
+    """Return the token in the file `path`, or else in AEGIS_TOKEN; "" if neither is given."""
+    if path:
+        return read_token(path, "--token-file")
+    token = os.environ.get("AEGIS_TOKEN", "").strip()
+    return token and token_bytes(token, "AEGIS_TOKEN").decode()
+
+
+def read_token(path: str, setting: str) -> str:
+    """Return the token in a file. Errors name the `setting` and not the path, which may be a token by mistake."""
+    try:
+        with open(path, "rb") as file:
+            mode, content = os.fstat(file.fileno()).st_mode, file.read(_FILE_BYTES_MAX)
+    except OSError as error:
+        raise ConfigError(f"{setting}: cannot be read ({error.strerror}): name a file that holds a token") from None
+    check_private(mode, setting)
+    return token_bytes(decode_text(content), f"the content of {setting}").decode()
+
+
+class Login:
+    """The token of a client; "": none. It leaves this machine only if `tls` is required, or with `insecure`."""
+
+    __slots__ = ("may_leave", "token")
+
+    def __init__(self, token: str = "", tls: Tls | None = None, *, insecure: bool = False) -> None:
+        self.token = "" if token == "" else token_bytes(token).decode()
+        self.may_leave = insecure or (tls is not None and tls.mode == "require")
+
+    def check_address(self, address: str) -> None:
+        """Raise Refused if others could read the token on its way to `address`."""
+        if self.token and not self.may_leave and not is_loopback(parse_address(address, what="address")):
+            raise Refused(
+                f"{address}: the token would cross the network unencrypted: use TLS, or in a network that you trust "
+                "say --insecure (insecure=True)"
+            )
+
+    def log_in(self, link: Link) -> None:
+        """Show the token, if there is one, on a new link. Raises what `check_address` raises."""
+        if self.token:
+            self.check_address(link.address)
+            self.show(link.connection)
+
+    def change(self, token: str, links: Sequence[Link]) -> None:
+        """Show another token from now on, also on the open `links`. Raises what `check_address` raises."""
+        self.token = token and token_bytes(token).decode()
+        for link in links:
+            self.check_address(link.address)
+            self.show(link.connection)
+
+    def show(self, connection: ClientConnection) -> None:
+        """Send the token if the node knows tokens. Nobody waits for the answer: a bad one fails the next requests."""
+        if packet := self.packet_for(connection.hello):
+            connection.send(packet)
+
+    def packet_for(self, node: wire.Hello) -> bytes:
+        """Return the request that shows the token to a node; b"" if its program knows no tokens."""
+        return wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()) if node.features & CHECKS_ACCESS else b""

@@ -1,0 +1,76 @@
+"""Writes of unknown outcome: the client closes their sequences, and `OutcomeUnknown.settle` tells what came of it.
+
+A session carries out one command for each sequence. So a command without effect, sent under the sequence of a write,
+is either answered with the result of that write, or takes its place for ever. Nodes of any version do that.
+"""
+
+import asyncio
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
+from aegis_replication._client.rpc.calls import Call, ShardSplit
+from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.router import Router
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.commands import Vote
+from aegis_replication.errors import AegisError, NotAnInteger, OutcomeUnknown, Settled
+from aegis_replication.state_machine.commands import (
+    Batch,
+    BatchResult,
+    DeleteRange,
+    Item,
+    KeyValue,
+    Swap,
+    Take,
+    decode_result,
+)
+
+CLOSING_SECONDS: Final = 600.0
+"""For how long the client tries to close a sequence. The session keeps the write's result meanwhile."""
+
+# Two commands without effect, each with its encoded result. A write is closed by one whose result it can't have.
+_EMPTY_BATCH: Final = Batch(()), msgspec.msgpack.encode(BatchResult(True))
+_EMPTY_RANGE: Final = DeleteRange(b"", b""), msgspec.msgpack.encode(0)
+
+
+class UnknownWrite:
+    """A write that got no answer, and the call that closes its sequence."""
+
+    __slots__ = ("_closed", "_key", "_kind", "_unapplied", "_what")
+
+    def __init__(self, write: Call, router: Router) -> None:
+        """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
+        self._kind, self._what = type(write.asked), write.what
+        self._key = write.asked.key if self._kind is Take else b""  # `take` returns the key with the item
+        filler, self._unapplied = _EMPTY_RANGE if self._kind is Batch else _EMPTY_BATCH
+        call = router.new_call(wire.COMMAND, filler, b"", CLOSING_SECONDS, is_internal=True)
+        call.session, call.sequence, write.session = write.session, write.sequence, None
+        call.name, call.is_unsure = self._what, True
+        call.encode_again()
+        self._closed = call.future
+        self._closed.add_done_callback(ignore_error)
+        router.send(call)
+
+    async def settle(self, timeout: float | None) -> Settled:
+        """Return what became of the write. Raises OutcomeUnknown if the cluster doesn't tell within `timeout`."""
+        await asyncio.wait([self._closed], timeout=TIMEOUT_SECONDS if timeout is None else seconds_of(timeout))
+        if not self._closed.done():
+            raise OutcomeUnknown(self._what, "the cluster has not answered yet", self.settle)
+        try:
+            body = self._closed.result()
+        except (NotAnInteger, ShardSplit):
+            return Settled(False)
+        except AegisError as error:
+            raise OutcomeUnknown(self._what, error.why if isinstance(error, OutcomeUnknown) else str(error)) from None
+        return Settled(False) if body == self._unapplied else self._outcome(body)
+
+    def _outcome(self, body: bytes) -> Settled:
+        """Return the outcome of a write that was carried out with the result `body`."""
+        result: Any = decode_result(self._kind, body)
+        if isinstance(result, Vote):
+            return Settled(result.verdict == "committed", result)
+        if isinstance(result, Item):
+            result = KeyValue(self._key, result.value, result.version)
+        return Settled(result.succeeded if isinstance(result, Swap | BatchResult) else True, result)

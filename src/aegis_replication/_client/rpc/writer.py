@@ -1,0 +1,194 @@
+"""The writes of one client to one group, each applied once however often it is sent (thesis §6.3)."""
+
+import asyncio
+import secrets
+from collections import deque
+from contextlib import suppress
+from random import Random
+from typing import Any, Self
+
+import msgspec
+
+from aegis_replication._base.ids import SessionId
+from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.locators import Locator
+from aegis_replication._client.rpc.router import Router
+from aegis_replication._client.rpc.session import Session
+from aegis_replication._client.rpc.unknown_writes import UnknownWrite
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.commands import Commit
+from aegis_replication.errors import AegisError, InvalidArgument, OutcomeUnknown, Unavailable
+from aegis_replication.state_machine.commands import SESSION_BYTES, Command, encode_command, encode_open
+
+
+class Writer:
+    """Gives each write a place in a session of its group, and hands it to `router`, which sends the group's reads too.
+
+    The first write opens the session. Another one is opened when the cluster has forgotten it. Writers of the same
+    group may share a router.
+    """
+
+    __slots__ = ("_exchange", "_on_unknown", "_opening", "_queue", "_session", "router")
+
+    def __init__(self, exchange: Exchange, locator: Locator, random: Random, router: Router | None = None) -> None:
+        self.router = router or Router(exchange, locator, random, on_session_expired=_tell_writer)
+        self._exchange = exchange
+        self._on_unknown = self._close_sequence  # bound once, since every write carries it
+        self._session = Session(b"")
+        self._opening: Call | None = None  # the call that opens the next session
+        # Writes without a place in the session yet, in the order they came. Bounded by the exchange's CALLS_MAX.
+        self._queue: deque[Call] = deque()
+
+    def write(self, command: Any, timeout: float, name: str = "") -> Call:
+        """Send a command. The call's future holds the body of its OK reply, or the error that ended the call.
+
+        Errors call the command `name`; "": as it describes itself.
+        """
+        call = self.router.new_call(wire.COMMAND, command, b"", timeout)
+        call.name, call.on_unknown = name, self._on_unknown
+        session = self._session
+        if session.is_open and session.has_room and not self._queue:
+            self._send(call)
+        else:
+            self._queue.append(call)
+            self._send_queued()
+        return call
+
+    def _send(self, call: Call) -> None:
+        """Give a write the next sequence of the session, and send it. A Reservation only takes the sequence."""
+        session = self._session
+        if type(call.asked) is Reservation:
+            call.asked.place = session, session.take_sequence()
+            self._exchange.end(call)
+            call.future.set_result(b"")
+            return
+        sequence = session.next_sequence
+        try:
+            call.body = encode_command(session.id, sequence, session.floor, call.asked)
+        except (TypeError, ValueError, OverflowError) as error:
+            self._exchange.fail(call, InvalidArgument(f"{call.what}: {error}"))
+            return
+        call.session, call.sequence = session, session.take_sequence()
+        self.router.send(call)
+
+    def _send_queued(self) -> None:
+        """Send queued writes until the session has no room; go on when calls have ended."""
+        queue = self._queue
+        while queue:
+            if queue[0].future.done():  # it timed out, or its caller has given up
+                self._exchange.end(queue.popleft())
+            elif not self._session.is_open:
+                self._open_session()
+                break
+            elif self._session.has_room:
+                self._send(queue.popleft())
+            else:
+                break
+        if queue:
+            self._exchange.call_after_ended(self._send_queued)
+
+    def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
+        """Begin to find out what became of a write of keys, so that `error` can be settled."""
+        if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit):
+            with suppress(AegisError):  # the client is closed
+                error.settler = UnknownWrite(call, self.router).settle
+
+    # --- the session ---
+
+    def _open_session(self) -> None:
+        """Make a new session known to the cluster, by a command like any other; queued writes wait for it."""
+        if self._opening is not None:
+            return
+        prefix = self._exchange.session_prefix
+        session = Session(prefix + secrets.token_bytes(SESSION_BYTES - len(prefix)))
+        session.on_expired = self._on_session_expired
+        seconds = self._queue[0].deadline - self._exchange.loop.time()
+        self._opening = call = self.router.new_call(
+            wire.COMMAND, OPEN_SESSION, encode_open(session.id), seconds, is_internal=True
+        )
+        call.future.add_done_callback(lambda future: self._on_opened(session, future))
+        self.router.send(call)
+
+    def _on_opened(self, session: Session, future: "asyncio.Future[bytes]") -> None:
+        """Use the new session; if it can't be opened, fail the writes that wait for it."""
+        self._opening = None
+        try:
+            session.open(msgspec.msgpack.decode(future.result(), type=int))
+            self._session = session
+        except (Unavailable, OutcomeUnknown):
+            pass  # it timed out or its answer was lost: writes that still wait try again, under another name
+        except ForeignSession as error:
+            self._exchange.session_prefix = error.prefix
+        except Exception as error:
+            queue, self._queue = self._queue, deque()
+            for call in queue:
+                self._exchange.fail(call, error)
+        self._send_queued()
+
+    def _on_session_expired(self, call: Call) -> None:
+        """Queue a write for a new session if it was surely not applied; else its outcome is unknown."""
+        session = call.session
+        assert session is not None, f"call {call.number} has no session that could expire"
+        session.expire()
+        if call.is_unsure:
+            why = "the cluster has forgotten this client's session, and an earlier attempt may have been applied"
+            self._exchange.fail(call, OutcomeUnknown(call.what, why))
+            return
+        if type(call.asked) is Commit:  # under another sequence it could commit what has been settled as abandoned
+            self._exchange.fail(call, ReservationLost(f"{call.what}: the cluster has forgotten this client's session"))
+            return
+        session.on_answered(call.sequence)
+        call.session = None
+        self._queue.appendleft(call)
+        self._exchange.call_after_ended(self._send_queued)
+
+
+def _tell_writer(call: Call) -> None:
+    """Hand a write whose session has expired to the writer of that session."""
+    assert call.session is not None, f"call {call.number} has no session that could expire"
+    call.session.on_expired(call)
+
+
+class ReservationLost(Unavailable):
+    """The session of a reserved sequence has expired. The command that was sent under it had no effect."""
+
+
+class Reservation:
+    """A sequence that is taken before its command is known. If unused, it is given up at the end of a `with` block."""
+
+    __slots__ = ("_writer", "place")
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self.place: tuple[Session, int] | None = None  # from when the sequence is taken until it is used
+
+    async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
+        """Wait for room in an open session, and return that session and the sequence. Errors name the call `name`."""
+        if not self._writer._session.id.startswith(self._writer._exchange.session_prefix):
+            self._writer._session.expire()  # no shard would prepare a transaction that is named after it
+        await self._writer.write(self, timeout, name).future
+        assert self.place is not None, f"{name} was given no sequence"
+        return self.place[0].id, self.place[1]
+
+    def write(self, command: Any, timeout: float, name: str) -> Call:
+        """Send a command under the reserved sequence, as `Writer.write` does under the next one."""
+        assert self.place is not None, f"{name} has no sequence"
+        writer, (session, sequence) = self._writer, self.place
+        try:
+            body = encode_command(session.id, sequence, session.floor, command)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise InvalidArgument(f"{name}: {error}") from None
+        call = writer.router.new_call(wire.COMMAND, command, body, timeout, is_internal=True)
+        call.name, call.on_unknown = name, writer._on_unknown
+        call.session, call.sequence, self.place = session, sequence, None
+        writer.router.send(call)
+        return call
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self.place is not None:
+            self.place[0].on_answered(self.place[1])
+            self._writer._send_queued()

@@ -1,0 +1,1 @@
+"""Routing of calls to shards, and merging of their results."""

@@ -1,0 +1,139 @@
+"""The shards as a client knows them at one time, and how it learns of those that a split has made."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.calls import describe
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._client.sharding.merging import Merge
+from aegis_replication.errors import (
+    AegisError,
+    InvalidCommand,
+    NotEverywhere,
+    Unavailable,
+)
+from aegis_replication.partition.slots import hash_tag
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine.commands import (
+    Condition,
+    DeleteRange,
+    Operation,
+    prefix_end,
+)
+from aegis_replication.state_machine.message import Message
+
+_PAUSE_SECONDS: Final = 0.02  # between two requests for the routes after a split; it doubles up to the next bound
+_PAUSE_SECONDS_MAX: Final = 0.2
+_PIECES: Final = Condition | Operation
+
+
+class Layout:
+    """The ranges of all shards, each with the Group whose requests name its generation. Never changes."""
+
+    __slots__ = ("groups", "map")
+
+    def __init__(self, shards: ShardMap, groups: Mapping[GroupId, Group]) -> None:
+        self.map, self.groups = shards, groups
+
+    def id_of(self, key: bytes) -> GroupId:
+        """Return the id of the shard that holds `key`."""
+        return self.map.shard_for_key(key).id
+
+    def group_of(self, key: bytes) -> Group:
+        """Return the shard that holds `key`."""
+        return self.groups[self.map.shard_for_key(key).id]
+
+    def owner_of(self, asked: Message | Condition) -> GroupId:
+        """Return the shard that holds the whole footprint of `asked`. Raises InvalidCommand if no single shard does."""
+        footprint = asked.footprint()
+        keys, spans = footprint.written + footprint.read, footprint.cleared + footprint.scanned
+        if keys and not keys[1:] and not spans:
+            return self.map.shard_for_key(keys[0]).id
+        shards = set(map(self.id_of, keys)).union(*[self.ids_of_range(*span) for span in spans])
+        if len(shards) != 1:
+            raise InvalidCommand(
+                f"{describe(asked)}: the keys are in {len(shards)} shards: give keys of one shard, or use a transaction"
+            )
+        return shards.pop()
+
+    def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
+        """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
+        if not isinstance(piece, _PIECES):
+            raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
+        if not isinstance(piece, DeleteRange):
+            return [self.owner_of(piece)]
+        shards = self.ids_of_range(piece.start, piece.end)
+        if piece.limit and len(shards) > 1:
+            raise InvalidCommand(
+                f"batch: the range from {piece.start[:60]!r} spans shards, so it can't have a limit: leave the limit "
+                "out, or use delete_range()"
+            )
+        return shards
+
+    def ids_of_range(self, start: bytes, end: bytes | None) -> list[GroupId]:
+        """Return the shards that may hold keys of a range: only one if all its keys have the same hash tag."""
+        shards = self.map.shards_for_range(start, end)
+        if self.map.strategy == "hash" and _has_one_tag(start, end):
+            return [self.id_of(start)]
+        return [shard.id for shard in shards] or [self.id_of(start)]
+
+    def merge(self, shards: list[GroupId], start: bytes, end: bytes | None) -> Merge:
+        """Return a walk through a range of keys in `shards`, which are in the order of their tokens."""
+        return Merge(shards, start, end, is_ordered=self.map.strategy == "range")
+
+
+class Layouts:
+    """The newest Layout of one client. A call that has begun with an earlier one ends with it, or begins anew."""
+
+    __slots__ = ("_layout", "_make_group", "_routes", "groups")
+
+    def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
+        self._routes, self._make_group = routes, make_group
+        self._layout: Layout | None = None
+        self.groups: dict[GroupId, Group] = {}  # of the newest layout; changed in place
+
+    def newest(self) -> Layout:
+        """Return the layout of the newest routes."""
+        layout, shards = self._layout, self._routes.map
+        if layout is None or layout.map is not shards:
+            assert shards is not None, "a layout without routes"
+            for shard in shards:
+                known = layout.map.get(shard.id) if layout else None
+                if known is None or known.generation != shard.generation:
+                    group = self.groups[shard.id] = self._make_group(shard)
+                    group.wait_shown_in_parts = partial(self._wait_shown_in_parts, shard)
+            layout = self._layout = Layout(shards, dict(self.groups))
+        return layout
+
+    async def after_split(self, shard: GroupId, generation: int, name: str, deadline: float) -> Layout:
+        """Return a layout in which `shard` is past `generation`. Raises Unavailable, for the call `name`, if late."""
+        pause = 0.0
+        while (layout := self.newest()).map[shard].generation <= generation:
+            if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
+                raise Unavailable(f"{name}: timed out; shard {shard} has split, and the catalog hasn't noted that yet")
+            await asyncio.sleep(pause)
+            await self._routes.fetch(name, seconds_until(deadline))
+            pause = min(max(2 * pause, _PAUSE_SECONDS), _PAUSE_SECONDS_MAX)
+        return layout
+
+    async def _wait_shown_in_parts(self, shard: Shard, name: str, deadline: float) -> None:
+        """Do what `Group.wait_shown` does in each of the shards into which `shard` has split."""
+        try:
+            layout = await self.after_split(shard.id, shard.generation, name, deadline)
+        except AegisError as error:
+            raise NotEverywhere(name, (), str(error)) from None
+        for part in layout.map.shards_within(shard):
+            await layout.groups[part.id].wait_shown(name, deadline)
+
+
+def _has_one_tag(start: object, end: object) -> bool:
+    """Whether all keys from `start` up to `end` begin alike up to the end of a hash tag."""
+    if not isinstance(start, bytes) or not isinstance(end, bytes) or hash_tag(start) == start:
+        return False
+    after = prefix_end(start[: start.index(b"}", start.index(b"{")) + 1])
+    return after is not None and end <= after

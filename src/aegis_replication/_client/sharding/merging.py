@@ -1,0 +1,82 @@
+"""Merges the pages of several shards into one order of keys. It sends nothing: it says what to fetch next."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from math import ceil, sqrt
+from operator import attrgetter
+from typing import Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page, Range
+
+# Of n hashed keys a shard holds its share, give or take the square root of that. With so many of these deviations
+# to spare, one round of requests fills most pages.
+_SPARE_DEVIATIONS: Final = 2.5
+
+_KEY: Final = attrgetter("key")
+
+
+class Merge:
+    """A walk through one range of keys over several shards: fetch `requests`, `add` the answers, and repeat.
+
+    An item is released only when every shard has been read up to its key, so none is skipped behind a cut answer.
+    At most one and a half answers of each shard are held back.
+    """
+
+    __slots__ = ("_cursors", "_end", "_held", "_is_ordered", "_refill_at")
+
+    def __init__(self, shards: Iterable[GroupId], start: bytes, end: bytes | None, *, is_ordered: bool = False) -> None:
+        """If the keys of each shard come before those of the next (`is_ordered`), one is read after the other."""
+        self._end, self._is_ordered = end, is_ordered
+        self._cursors = dict.fromkeys(shards, start)  # where each shard goes on; one that has no more is removed
+        self._held: dict[GroupId, list[KeyValue]] = {shard: [] for shard in self._cursors}  # fetched, not released
+        self._refill_at = dict.fromkeys(self._cursors, 0)  # a shard is asked again when so few of its items are held
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all items of the range have been released."""
+        return not self._cursors
+
+    def requests(self, wanted: int) -> dict[GroupId, Range]:
+        """Return what to ask the shards that run low, for about `wanted` more items."""
+        low = [shard for shard in self._cursors if len(self._held[shard]) <= self._refill_at[shard]]
+        low = low[:1] if self._is_ordered else low
+        share = wanted / len(low)
+        limit = min(wanted, ceil(share + _SPARE_DEVIATIONS * sqrt(share)))
+        return {shard: Range(self._cursors[shard], self._end, limit) for shard in low}
+
+    def add(self, pages: Mapping[GroupId, Page]) -> list[KeyValue]:
+        """Take the answers to `requests`, and return the items that are released by them, in order."""
+        for shard, page in pages.items():
+            self._held[shard] += page.items
+            self._refill_at[shard] = len(page.items) // 2
+            if page.cursor is None:
+                del self._cursors[shard]
+            else:
+                self._cursors[shard] = page.cursor
+        read_until = None if self._is_ordered else min(self._cursors.values(), default=None)
+        released: list[KeyValue] = []
+        for held in self._held.values():
+            count = len(held) if read_until is None else bisect_left(held, read_until, key=_KEY)
+            released += held[:count]
+            del held[:count]
+        return sorted(released, key=_KEY)
+
+    def page(self, released: list[KeyValue], limit: int) -> Page | None:
+        """Return the page that all items `released` so far make; None if more should be fetched for it.
+
+        What is held back is fetched again for the next page. So large values end a page only once they outweigh that.
+        """
+        if self.is_done and len(released) <= limit:
+            return Page(tuple(released), None)
+        if len(released) < limit:
+            held_bytes = sum(map(_size_bytes, self._held.values()))
+            if _size_bytes(released) < max(REPLY_BYTES_MAX, held_bytes):
+                return None
+        items = tuple(released[:limit])
+        return Page(items, items[-1].key + b"\0")
+
+
+def _size_bytes(items: list[KeyValue]) -> int:
+    """Return the size of the keys and values of `items`."""
+    return sum(len(item.key) + len(item.value) for item in items)

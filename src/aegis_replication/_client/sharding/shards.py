@@ -1,0 +1,268 @@
+"""Calls on a sharded cluster: which shards each one goes to, and how their answers become one result."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import Result, seconds_until
+from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._client.sharding.layouts import Layout, Layouts
+from aegis_replication._client.transactions.commits import Commits
+from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
+from aegis_replication._core.transactions.commands import TransactionId, anchor_of
+from aegis_replication._core.transactions.coordinator import divide
+from aegis_replication.errors import (
+    AegisError,
+    LimitExceeded,
+    NotEverywhere,
+    OutcomeUnknown,
+    Unavailable,
+)
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
+    Command,
+    Count,
+    DeleteRange,
+    Get,
+    Keys,
+    KeyValue,
+    Page,
+    Query,
+    Range,
+    decode_result,
+)
+
+_ALL_TOKENS: Final = Shard(0)
+
+
+class Shards:
+    """The shards of a cluster as one client uses them. Each part of a result is current by itself.
+
+    An attempt that raises ShardSplit had no effect, and is made again with a newer layout.
+    """
+
+    __slots__ = ("_commits", "_layouts")
+
+    def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
+        self._layouts = Layouts(routes, make_group)
+        self._commits = Commits(self._layouts.groups)
+
+    def id_of(self, key: bytes) -> GroupId:
+        """Return the id of the shard that holds `key`."""
+        return self._layouts.newest().id_of(key)
+
+    async def _following(self, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float) -> Result:
+        """Return the result of the first attempt that meets no split. Each gets a layout and the seconds left."""
+        layout, deadline = self._layouts.newest(), _deadline(seconds)
+        while True:
+            try:
+                return await attempt(layout, seconds)
+            except ShardSplit as split:
+                layout = await self._after(split, layout, deadline)
+            seconds = seconds_until(deadline)
+
+    async def _after(self, split: ShardSplit, layout: Layout, deadline: float) -> Layout:
+        """Return a layout with the split that a call by `layout` has met."""
+        return await self._layouts.after_split(split.shard, layout.map[split.shard].generation, split.what, deadline)
+
+    # --- reads ---
+
+    async def get_many(
+        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+    ) -> list[KeyValue | None]:
+        """Return what `keys` hold, in their order."""
+
+        async def attempt(layout: Layout, seconds: float) -> list[KeyValue | None]:
+            """Ask each shard for its keys."""
+            owners, groups = [layout.id_of(key) for key in keys], layout.groups
+            parts: dict[GroupId, list[bytes]] = {}
+            for key, shard in zip(keys, owners, strict=True):
+                parts.setdefault(shard, []).append(key)
+            found = await _gather({id_: groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
+            items = {shard: iter(part) for shard, part in found.items()}
+            return [next(items[shard]) for shard in owners]
+
+        return await self._following(attempt, seconds)
+
+    def read(self, query: Get | Range | Count, reading: Reading | None, seconds: float) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that reads a key, the first page of a range, or the number of its keys."""
+        return self._following(partial(_read, query, reading), seconds)
+
+    async def scan(self, query: Range, reading: Reading | None, seconds: float) -> AsyncIterator[list[KeyValue]]:
+        """Yield a whole range in parts of about `query.limit` items, each within `seconds`."""
+        layout, start, end = self._layouts.newest(), query.start, query.end
+        merge = layout.merge(layout.ids_of_range(start, end), start, end)
+        while not merge.is_done:
+            deadline = _deadline(seconds)
+            try:
+                items = merge.add(await _ask_each(layout, merge.requests(query.limit), reading, deadline))
+            except ShardSplit as split:
+                layout = await self._after(split, layout, deadline)
+                merge = layout.merge(layout.ids_of_range(start, end), start, end)
+            else:
+                start = items[-1].key + b"\0" if items else start
+                yield items
+
+    # --- writes ---
+
+    def write(self, command: Command, consistency: str | None, seconds: float, name: str) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that carries out `command`."""
+        if isinstance(command, DeleteRange):
+            return self._following(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
+        if isinstance(command, Batch):
+            return self._following(partial(self._write_batch, command, consistency, name), seconds)
+        return self._following(
+            lambda layout, left: layout.groups[layout.owner_of(command)].write(command, consistency, left, name),
+            seconds,
+        )
+
+    def _write_batch(
+        self, batch: Batch, consistency: str | None, name: str, layout: Layout, seconds: float
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that carries out a batch: as one command in one shard, else by two-phase commit."""
+        if (count := len(batch.operations) + len(batch.conditions)) > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
+        parts = divide(batch, layout.ids_of_piece)
+        if len(parts) > 1:
+            return self._commits.commit(layout.groups, parts, consistency, _deadline(seconds), name or "batch")
+        return layout.groups[next(iter(parts or layout.groups))].write(batch, consistency, seconds, name)
+
+    async def _delete_range(
+        self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float
+    ) -> int:
+        """Remove the keys of a range that have the tokens of `within`, shard by shard; return how many they were."""
+        wanted, deadline = set(layout.ids_of_range(command.start, command.end)), _deadline(seconds)
+        shards = [shard.id for shard in layout.map.shards_within(within) if shard.id in wanted]
+        if command.limit <= 0 or len(shards) == 1:
+            return await self._delete(layout, dict.fromkeys(shards, command), consistency, deadline)
+        # Callers take 0 for "the range is empty", so look again if somebody else has removed all the keys found.
+        while parts := await _divide_limit(layout, command, shards, deadline):
+            if removed := await self._delete(layout, parts, consistency, deadline):
+                return removed
+        return 0
+
+    async def _delete_in_shard(
+        self, layout: Layout, shard: GroupId, command: DeleteRange, consistency: str | None, deadline: float
+    ) -> int:
+        """Remove the keys of a range in one shard, or in those into which it has split; return how many they were."""
+        try:
+            return int(await layout.groups[shard].write(command, consistency, seconds_until(deadline)))
+        except ShardSplit as split:
+            await self._after(split, layout, deadline)
+        again = partial(self._delete_range, command, layout.map[shard], consistency)
+        return await self._following(again, seconds_until(deadline))
+
+    async def _delete(
+        self, layout: Layout, parts: Mapping[GroupId, DeleteRange], consistency: str | None, deadline: float
+    ) -> int:
+        """Send each shard its part, and return how many keys they removed.
+
+        If some shards fail and others may have removed keys, it raises OutcomeUnknown: other errors mean "no effect".
+        """
+        errors = list[AegisError]()
+
+        async def delete(shard: GroupId) -> int:
+            """Return how many keys one shard has removed, or note its error."""
+            try:
+                return await self._delete_in_shard(layout, shard, parts[shard], consistency, deadline)
+            except AegisError as error:
+                errors.append(error)
+                return 0
+
+        removed = sum((await _gather({shard: delete(shard) for shard in parts})).values())
+        if not errors:
+            return removed
+        failed = [error for error in errors if not isinstance(error, NotEverywhere)]
+        may_have_effect = removed or any(isinstance(error, OutcomeUnknown | NotEverywhere) for error in errors)
+        if failed and may_have_effect and len(parts) > 1:
+            reason = failed[0].why if isinstance(failed[0], OutcomeUnknown) else failed[0]
+            why = f"at least {removed:,} keys were removed, and {len(failed)} of {len(parts)} shards failed: {reason}"
+            raise OutcomeUnknown("delete range", why) from failed[0]
+        raise errors[0]
+
+    # --- unsettled transactions ---
+
+    async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
+        """Return the unsettled transactions of all shards, or `only` one."""
+        return await self._following(lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
+
+    async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
+        """Settle a transaction now, and return whether it is committed; None if it was settled already."""
+        deadline = _deadline(seconds)
+        found = await self.unsettled(transaction, seconds / 2)
+        if not found.transactions:
+            if found.silent_shards:
+                raise Unavailable(next(iter(found.silent_shards.values())))
+            return None
+        shards = found.transactions[0].shards
+        if unknown := {anchor_of(transaction), *shards} - self._layouts.groups.keys():
+            raise Unavailable(f"resolve transaction: shard {min(unknown)} is new, and isn't known yet: try again")
+        return await self._commits.settlements.resolve(transaction, shards, deadline)
+
+    async def close(self) -> None:
+        """Release the locks of this client's last transactions."""
+        await self._commits.settlements.close()
+
+
+async def _read(query: Get | Range | Count, reading: Reading | None, layout: Layout, seconds: float) -> Any:
+    """Return the result of a query from the shards of `layout`."""
+    if isinstance(query, Get):
+        return decode_result(Get, await layout.group_of(query.key).ask(query, reading, seconds))
+    shards, deadline = layout.ids_of_range(query.start, query.end), _deadline(seconds)
+    if isinstance(query, Count):
+        return sum((await _ask_each(layout, dict.fromkeys(shards, query), reading, deadline)).values())
+    merge, items = layout.merge(shards, query.start, query.end), list[KeyValue]()
+    while (page := merge.page(items, query.limit)) is None:
+        items += merge.add(await _ask_each(layout, merge.requests(query.limit - len(items)), reading, deadline))
+    return page
+
+
+async def _ask_each(
+    layout: Layout, queries: Mapping[GroupId, Query], reading: Reading | None, deadline: float, name: str = ""
+) -> dict[GroupId, Any]:
+    """Ask each shard its query, all at once, and return their results."""
+    seconds = seconds_until(deadline)
+    bodies = await _gather({id_: layout.groups[id_].ask(queries[id_], reading, seconds, name) for id_ in queries})
+    return {shard: decode_result(type(queries[shard]), body) for shard, body in bodies.items()}
+
+
+async def _divide_limit(
+    layout: Layout, command: DeleteRange, shards: list[GroupId], deadline: float
+) -> dict[GroupId, DeleteRange]:
+    """Return the commands by which `shards` together remove the first `command.limit` keys of the range."""
+    merge, counts, last = layout.merge(shards, command.start, command.end), Counter[GroupId](), b""
+    while not merge.is_done and (left := command.limit - counts.total()):
+        ranges = merge.requests(min(left, KEYS_PER_REPLY_MAX))
+        queries = {shard: Keys(each.start, each.end, each.limit) for shard, each in ranges.items()}
+        found = await _ask_each(layout, queries, READINGS[QUORUM], deadline, "delete range")
+        pages = {
+            shard: Page(tuple(KeyValue(key, b"", 0) for key in page.keys), page.cursor) for shard, page in found.items()
+        }
+        for item in merge.add(pages)[:left]:
+            last = item.key
+            counts[layout.id_of(last)] += 1
+    return {shard: DeleteRange(command.start, last + b"\0", count) for shard, count in counts.items()}
+
+
+def _deadline(seconds: float) -> float:
+    """Return the time of the event loop in `seconds` from now."""
+    return asyncio.get_running_loop().time() + seconds
+
+
+async def _gather(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
+    """Run a call for each shard at once, and return their results. The first error cancels the other calls."""
+    tasks = [asyncio.create_task(call) for call in calls.values()]
+    try:
+        return dict(zip(calls, await asyncio.gather(*tasks), strict=True))
+    finally:
+        for task in tasks:
+            task.cancel()

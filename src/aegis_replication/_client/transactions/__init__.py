@@ -1,0 +1,1 @@
+"""The client side of transactions and of two-phase commit."""

@@ -1,0 +1,135 @@
+"""Batches over several shards: the client sends the rounds of two-phase commit, and then releases the locks."""
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.writer import Reservation, ReservationLost
+from aegis_replication._client.transactions.resolution import Settlements
+from aegis_replication._core.transactions.commands import Commit, Prepare, Vote
+from aegis_replication._core.transactions.coordinator import Coordinator, Part
+from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Overloaded, Settled, Unavailable
+from aegis_replication.state_machine.commands import BatchResult
+
+COMMITS_MAX: Final = 256
+"""How many commits of one client are under way at a time. Others wait before they lock anything."""
+
+_VOTE: Final = msgspec.msgpack.Decoder(Vote)
+
+
+class Commits:
+    """The two-phase commits of one client. Errors call a commit `name`; deadlines are times of the event loop."""
+
+    __slots__ = ("_room", "settlements")
+
+    def __init__(self, groups: Mapping[GroupId, Group]) -> None:
+        """`groups` has all shards known so far. Settling names no keys, so any generation will do for it."""
+        self._room = asyncio.Semaphore(COMMITS_MAX)
+        self.settlements = Settlements(groups)
+
+    async def commit(
+        self,
+        groups: Mapping[GroupId, Group],
+        parts: Mapping[GroupId, Part],
+        consistency: str | None,
+        deadline: float,
+        name: str,
+    ) -> BatchResult:
+        """Carry out all parts or none. An attempt that met a lock, or was ended by a leader, is made again.
+
+        `groups` have the generations by which the parts were made. Raises ShardSplit, without effect, if one is over.
+        """
+        coordinator = Coordinator(parts)
+        await self._wait_for_room(deadline, name)
+        try:
+            while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
+                if asyncio.get_running_loop().time() >= deadline:
+                    raise Unavailable(f"{name}: timed out behind other transactions, and wrote nothing: try again")
+        finally:
+            self._room.release()
+        if result and groups[coordinator.anchor].is_level_all(consistency):
+            try:
+                await self.settlements.complete(coordinator.end(), deadline)
+            except AegisError as error:
+                raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
+            for shard in parts:
+                await groups[shard].wait_shown(name, deadline)
+        return result
+
+    async def _wait_for_room(self, deadline: float, name: str) -> None:
+        """Take one of the places for commits. Raises Overloaded if none gets free in time."""
+        if not self._room.locked():
+            await self._room.acquire()
+            return
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._room.acquire()
+        except TimeoutError:
+            raise Overloaded(f"{name}: timed out behind other commits of this client: send fewer at a time") from None
+
+    async def _attempt(
+        self, groups: Mapping[GroupId, Group], coordinator: Coordinator, deadline: float, name: str
+    ) -> BatchResult | None:
+        """Make one attempt, and return the batch's result; None if the attempt had no effect and may be repeated."""
+        with Reservation(groups[coordinator.anchor].commit_writer) as reservation:
+            coordinator.begin(*await reservation.take(seconds_until(deadline), name))
+            try:
+                while commands := coordinator.next_round():
+                    if commit := commands.get(coordinator.anchor):
+                        answer = await reservation.write(commit, seconds_until(deadline), name).future
+                        coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
+                    else:
+                        await self._prepare(groups, coordinator, commands, deadline, name)
+            except ReservationLost:
+                return None
+            except OutcomeUnknown as error:
+                raise _of_whole_batch(error, coordinator) from None
+            finally:
+                self.settlements.add(coordinator.end())
+        return coordinator.result()
+
+    async def _prepare(
+        self,
+        groups: Mapping[GroupId, Group],
+        coordinator: Coordinator,
+        commands: Mapping[GroupId, Prepare | Commit],
+        deadline: float,
+        name: str,
+    ) -> None:
+        """Send a round of Prepare commands at once, and give their votes to the coordinator."""
+        answers: dict[GroupId, asyncio.Future[bytes]] = {}
+        try:
+            for shard, command in commands.items():
+                answers[shard] = groups[shard].prepare_writer.write(command, seconds_until(deadline), name).future
+            for shard, answer in answers.items():
+                try:
+                    coordinator.on_vote(shard, _VOTE.decode(await answer))
+                except OutcomeUnknown as error:  # of a Prepare; without a Commit that of the transaction is certain
+                    raise Unavailable(f"{name}: shard {shard} didn't vote ({error.why}); nothing was written") from None
+        finally:
+            for answer in answers.values():
+                answer.cancel()
+                ignore_error(answer)
+
+
+def _of_whole_batch(error: OutcomeUnknown, coordinator: Coordinator) -> OutcomeUnknown:
+    """Return the error of an unanswered Commit, such that its `settle` tells the result of the whole batch."""
+    return OutcomeUnknown(error.what, error.why, partial(_settle, error, coordinator))
+
+
+async def _settle(error: OutcomeUnknown, coordinator: Coordinator, timeout: float | None) -> Settled:
+    """Return what became of the batch whose Commit has raised `error`."""
+    try:
+        vote = (await error.settle(timeout=timeout)).result
+    except OutcomeUnknown as again:
+        raise _of_whole_batch(again, coordinator) from None
+    if vote is not None:
+        coordinator.on_vote(coordinator.anchor, vote)
+    return Settled(coordinator.is_committed, coordinator.result())

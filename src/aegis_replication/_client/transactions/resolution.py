@@ -1,0 +1,95 @@
+"""The commands by which a client settles transactions. What it fails to send, the shards' leaders make up for."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.commands import Forget, Resolve, Settling, TransactionId
+from aegis_replication._core.transactions.resolution import Step, ask_anchor, commands_for, steps_after
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+
+SEND_SECONDS: Final = 2.0  # for one command in the background; after that the leaders are at it anyway
+FORGET_SECONDS: Final = 0.2  # for which Forget steps gather: a record is in nobody's way
+CLOSE_SECONDS: Final = 0.5  # for which a client that closes goes on settling
+
+
+class Settlements:
+    """Sends settling steps and those that follow from them, many in one command."""
+
+    __slots__ = ("_groups", "_later", "_sent", "_soon")
+
+    def __init__(self, groups: Mapping[GroupId, Group]) -> None:
+        self._groups = groups
+        # Steps that leave in the next iteration of the event loop, and those that leave after FORGET_SECONDS.
+        self._soon: list[Step] = []
+        self._later: list[Step] = []
+        self._sent: set[asyncio.Future[bytes]] = set()
+
+    def add(self, steps: list[Step]) -> None:
+        """Take `steps` in the background."""
+        for step in steps:
+            if step.kind is Forget:
+                if not self._later:
+                    asyncio.get_running_loop().call_later(FORGET_SECONDS, self._flush, self._later)
+                self._later.append(step)
+            else:
+                if not self._soon:
+                    asyncio.get_running_loop().call_soon(self._flush, self._soon)
+                self._soon.append(step)
+
+    async def complete(self, steps: list[Step], deadline: float) -> list[tuple[Settling, Any]]:
+        """Take `steps` and all that follow, and return each command with its result. Raises the first error."""
+        done = []
+        for shard, command in commands_for(steps):
+            result = msgspec.msgpack.decode(await self._send(shard, command, seconds_until(deadline)))
+            done += [(command, result), *await self.complete(steps_after(shard, command, result), deadline)]
+        return done
+
+    async def resolve(self, transaction: TransactionId, shards: Sequence[GroupId], deadline: float) -> bool | None:
+        """Settle a transaction in `shards`, and return whether it is committed; None if somebody else was quicker."""
+        for command, result in await self.complete([ask_anchor(transaction, shard) for shard in shards], deadline):
+            # A missing record proves an abort only if a shard still held locks afterwards.
+            if isinstance(command, Resolve) and (result or command.items[0][1]):
+                return command.items[0][1]
+        return None
+
+    async def close(self) -> None:
+        """Finish the steps in the background if that takes only a moment, so that no locks are left behind."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_SECONDS):
+                while self._soon or self._later or self._sent:
+                    self._flush(self._soon)
+                    self._flush(self._later)
+                    if self._sent:
+                        await asyncio.wait(self._sent)
+
+    def _flush(self, steps: list[Step]) -> None:
+        """Send the steps of a list, and empty it."""
+        with suppress(AegisError):  # the client is closed
+            for shard, command in commands_for(steps):
+                answer = self._send(shard, command, SEND_SECONDS)
+                answer.add_done_callback(partial(self._on_answered, shard, command))
+                self._sent.add(answer)
+        steps.clear()
+
+    def _send(self, shard: GroupId, command: Settling, seconds: float) -> "asyncio.Future[bytes]":
+        """Send a command outside of any session, and return the future of its answer."""
+        router, body = self._groups[shard].router, encode_command(NO_SESSION, 0, 0, command)
+        call = router.new_call(wire.COMMAND, command, body, seconds, is_internal=True)
+        router.send(call)
+        return call.future
+
+    def _on_answered(self, shard: GroupId, command: Settling, answer: "asyncio.Future[bytes]") -> None:
+        """Go on with the steps that follow a command, if it was carried out."""
+        self._sent.discard(answer)
+        if answer.exception() is None:
+            self.add(steps_after(shard, command, msgspec.msgpack.decode(answer.result())))

@@ -1,0 +1,336 @@
+"""Transactions: reads, then writes that are carried out together if everything that was read is as it was."""
+
+import asyncio
+from collections.abc import Iterable
+from copy import copy
+from random import Random
+from types import TracebackType
+from typing import Any, Final, Protocol, Self
+
+from aegis_replication._base.arguments import several
+from aegis_replication._client.arguments import Text, value_bytes, whole
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._core.transactions.atomic_commit import TransactionState
+from aegis_replication.errors import (
+    AegisError,
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    LimitExceeded,
+    NotAnInteger,
+    NotEverywhere,
+    OutcomeUnknown,
+    TransactionEnded,
+)
+from aegis_replication.state_machine.commands import (
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
+    BatchResult,
+    Condition,
+    Delete,
+    KeyValue,
+    Operation,
+    Put,
+    text_key,
+)
+from aegis_replication.state_machine.limits import incremented
+
+PAUSE_SECONDS: Final = 0.002
+PAUSE_SECONDS_MAX: Final = 0.25
+
+# What errors call the requests of a transaction: its caller knows of no batch.
+READ: Final = "a read of the transaction"
+COMMIT: Final = "the transaction's commit"
+
+
+class GetMany(Protocol):
+    """The request by which a transaction reads."""
+
+    async def __call__(
+        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
+    ) -> list[KeyValue | None]:
+        """Return what each key holds, in their order; None for absent ones. Errors call the request `name`."""
+
+
+class Write(Protocol):
+    """The request by which a transaction commits."""
+
+    async def __call__(self, command: Batch, consistency: str | None, timeout: float | None, *, name: str) -> Any:
+        """Carry out the command, and return its BatchResult. Errors call the request `name`."""
+
+
+class Transaction:
+    """Reads and writes of keys that happen at one point in time, or not at all. `db.transaction()` makes one.
+
+        async with db.transaction() as tx:
+            if await tx.increment("stock", -1) < 0:
+                raise LookupError("sold out")
+            await tx.put("order/17", "teapot")
+
+    The transaction is committed at the end of its block. If the block raises, nothing is written. Reads ask the cluster
+    at once, and give the same again when repeated. Writes wait until the commit; reads of this transaction see them.
+    The commit raises Conflict, and nothing is written, if somebody else has changed a key that was read.
+
+    A block that reads several keys one by one may see one from before and another from after somebody else's
+    transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
+    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
+    may be in any shards, but only those of one shard are read at one moment.
+    """
+
+    __slots__ = (
+        "_deadline",
+        "_get_many",
+        "_random",
+        "_read",
+        "_seconds",
+        "_state",
+        "_tries",
+        "_write_batch",
+        "_written",
+    )
+
+    def __init__(self, get_many: GetMany, write: Write, *, timeout: float | None, random: Random) -> None:
+        self._get_many, self._write_batch = get_many, write
+        self._random = random
+        self._seconds = timeout  # for the whole transaction, from its first request on; None: each has the client's
+        self._deadline: float | None = None  # by the loop's clock
+        self._tries = 0  # that ended with a conflict
+        self._begin()
+
+    def _begin(self) -> None:
+        """Forget all reads and writes: the transaction begins, or runs again."""
+        self._state = TransactionState.PREPARING
+        # Each key as it was read from the cluster.
+        self._read: dict[bytes, KeyValue | None] = {}
+        # The new value of each key that is to be written; None: it is to be removed.
+        self._written: dict[bytes, bytes | None] = {}
+
+    @property
+    def state(self) -> TransactionState:
+        """How far the transaction is, such as PREPARING until its commit, or COMMITTED."""
+        return self._state
+
+    # --- reads ---
+
+    async def get(self, key: Text) -> KeyValue | None:
+        """Return the value of `key` with its version, or None when the key is absent.
+
+        A value that this transaction has written has the version 0, since it gets one only at the commit.
+        """
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
+        """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
+
+        Those that this transaction had not read before are of one moment if they fit one shard's reply (1 MiB).
+        """
+        self._require_open()
+        names = [text_key(key) for key in several("keys", keys)]
+        missing = [*dict.fromkeys(name for name in names if name not in self._read and name not in self._written)]
+        if missing:
+            self._require_room(len(missing))
+            attempt = self._tries
+            try:
+                found = await self._get_many(missing, READINGS[QUORUM], self._time_left(), name=READ)
+            except LimitExceeded as error:
+                raise _too_large(error, READ) from None
+            if attempt != self._tries:
+                raise TransactionEnded(TransactionState.ABORTED.value)
+            self._require_open()
+            for name, item in zip(missing, found, strict=True):
+                self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+        return [self._shown(name) for name in names]
+
+    def _shown(self, name: bytes) -> KeyValue | None:
+        """Return what this transaction sees at a key that it has read or written."""
+        if name not in self._written:
+            return self._read[name]
+        value = self._written[name]
+        return None if value is None else KeyValue(name, value, 0)
+
+    # --- writes ---
+
+    async def put(self, key: Text, value: Text) -> None:
+        """Set `key` to `value` at the end of the transaction."""
+        self._write(text_key(key), value_bytes(value))
+
+    async def delete(self, key: Text) -> None:
+        """Remove `key` at the end of the transaction."""
+        self._write(text_key(key), None)
+
+    async def cas(
+        self, key: Text, new: Text | None, *, expect: Text | None = None, expect_version: int | None = None
+    ) -> bool:
+        """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
+
+        With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
+        must hold; if neither is, it raises InvalidArgument. Returns whether the key is going to be set; the transaction
+        goes on in either case.
+        """
+        if expect is None and expect_version is None:
+            raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
+        name, value = text_key(key), None if new is None else value_bytes(new)
+        wanted = None if expect is None else value_bytes(expect)
+        found = await self.get(name)
+        # A value that this transaction wrote has no version yet, so it is none that could be expected.
+        version = 0 if found is None else found.version or None
+        if wanted is not None and (found is None or found.value != wanted):
+            return False
+        if expect_version is not None and whole("expect_version", expect_version) != version:
+            return False
+        self._write(name, value)
+        return True
+
+    async def increment(self, key: Text, by: int = 1) -> int:
+        """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
+
+        Raises NotAnInteger if the key holds anything else, or the sum doesn't fit 64 bits.
+        """
+        name = text_key(key)
+        by = whole("by", by)
+        found = await self.get(name)
+        total = incremented(b"0" if found is None else found.value, by)
+        if total is None:
+            raise NotAnInteger(f"{name!r} holds {found and found.value[:40]!r}: no 64-bit integer comes of adding {by}")
+        self._write(name, b"%d" % total)
+        return total
+
+    def _write(self, name: bytes, value: bytes | None) -> None:
+        """Keep a write until the commit; None removes the key."""
+        self._require_open()
+        if name not in self._written:
+            self._require_room(1)
+        self._written[name] = value
+
+    # --- its end ---
+
+    async def commit(self) -> None:
+        """Carry out all writes if no key that was read has changed since. The end of the block does this by itself.
+
+        Raises Conflict if one has; nothing was written then. Raises OutcomeUnknown when no answer came in time: the
+        writes may have been, or may still be, carried out.
+        """
+        self._require_open()
+        if not self._written and len(self._read) <= 1:  # a single read is of one moment by itself
+            self._state = TransactionState.COMMITTED
+            return
+        self._state = TransactionState.COMMITTING
+        try:
+            await self._carry_out()
+        except NotEverywhere:  # every voter was asked for, a majority has it
+            self._state = TransactionState.COMMITTED
+            raise
+        except (OutcomeUnknown, asyncio.CancelledError):
+            self._state = TransactionState.UNKNOWN
+            raise
+        except BaseException:
+            self._state = TransactionState.ABORTED
+            raise
+        self._state = TransactionState.COMMITTED
+
+    async def _carry_out(self) -> None:
+        """Send the writes, with what was read as their condition."""
+        if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
+            raise DeadlineExceeded(
+                f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
+                "again, or give it a longer timeout"
+            )
+        operations: list[Operation] = [
+            Delete(name) if value is None else Put(name, value) for name, value in self._written.items()
+        ]
+        conditions = [
+            Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
+        ]
+        try:
+            command = Batch(tuple(operations), tuple(conditions))
+            result: BatchResult = await self._write_batch(command, None, self._time_left(), name=COMMIT)
+        except LimitExceeded as error:
+            raise _too_large(error, "a transaction") from None
+        if not result:
+            assert result.failed is not None, "a batch that was not carried out names no condition"
+            raise Conflict(conditions[result.failed].key)
+
+    async def rollback(self) -> None:
+        """End the transaction without writing anything. Does nothing if it has ended already."""
+        if self._state is TransactionState.PREPARING:
+            self._state = TransactionState.ABORTED
+
+    async def next_attempt(self, error: Exception) -> "Transaction":
+        """If another client's write caused `error`, pause and return a new transaction with the same deadline.
+
+        `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
+        threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
+        the transaction had read outdated values. Raises `error` if it has another cause, if the timeout leaves no time,
+        and always after a commit, including one of unknown outcome.
+        """
+        attempt = copy(self)
+        await attempt.restart_after(error)
+        return attempt
+
+    async def restart_after(self, error: Exception) -> None:
+        """Reopen this transaction under the conditions of `next_attempt`, which is the safer choice.
+
+        All tasks and threads of the failed attempt must have ended: their later writes would join the new attempt.
+        """
+        if self._state is not TransactionState.ABORTED:
+            raise error
+        if not isinstance(error, Conflict) and (isinstance(error, AegisError) or not await self._is_outdated()):
+            raise error
+        self._tries += 1
+        pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
+        left = self._time_left()
+        if left is not None and left <= pause:
+            raise error
+        await asyncio.sleep(pause)
+        self._begin()
+
+    async def _is_outdated(self) -> bool:
+        """Ask whether a key that was read has surely changed since; False if the cluster doesn't answer."""
+        if len(self._read) <= 1:
+            return False
+        self._written.clear()
+        try:
+            await self._carry_out()
+        except Conflict:
+            return True
+        except AegisError:
+            return False
+        return False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if error is not None:
+            await self.rollback()
+        elif self._state is TransactionState.PREPARING:
+            await self.commit()
+
+    # --- its limits ---
+
+    def _require_open(self) -> None:
+        """Raise TransactionEnded after the commit or a rollback."""
+        if self._state is not TransactionState.PREPARING:
+            raise TransactionEnded(self._state.value)
+
+    def _require_room(self, more: int) -> None:
+        """Raise LimitExceeded if `more` keys are too many for one commit."""
+        count = len(self._read) + len(self._written) + more
+        if count > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
+
+    def _time_left(self) -> float | None:
+        """Return the seconds that the next request may take; None: as long as any call of the client."""
+        if self._seconds is None:
+            return None
+        now = asyncio.get_running_loop().time()
+        if self._deadline is None:
+            self._deadline = now + self._seconds
+        return max(self._deadline - now, 0.001)  # a request that is late already ends at once, and says why
+
+
+def _too_large(error: LimitExceeded, what: str) -> LimitExceeded:
+    """Return `error`, of `what` if it was of a request: the caller of a transaction knows of none."""
+    return LimitExceeded(what, error.size, error.limit, error.unit) if error.what == "a request" else error

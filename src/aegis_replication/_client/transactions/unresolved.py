@@ -1,0 +1,77 @@
+"""Unsettled transactions as operators see them: what all shards hold of each, put together."""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._core.transactions.commands import TransactionId, Unsettled, UnsettledPart, anchor_of, format_id
+from aegis_replication.errors import AegisError, PermissionDenied, Unauthenticated
+
+
+class UnsettledTransaction(msgspec.Struct, frozen=True):
+    """A transaction over several shards that holds locks, or whose commit is still on record."""
+
+    id: str
+    state: Literal["prepared", "committed", "unknown"]  # prepared: no commit is on record; unknown: a silent anchor
+    age_ms: int  # from the stamp of its oldest entry to now, by this machine's clock
+    anchor: GroupId  # the shard that decides it
+    shards: tuple[GroupId, ...]  # that hold its locks, or have not confirmed its commit
+    locks: int  # how many keys and ranges it has locked
+    keys: tuple[bytes, ...]  # up to ten of these for each shard, cut after 100 bytes
+
+
+class UnsettledTransactions(msgspec.Struct, frozen=True):
+    """The unsettled transactions of a cluster, the oldest first, and the shards that could not be asked."""
+
+    transactions: tuple[UnsettledTransaction, ...] = ()
+    silent_shards: dict[GroupId, str] = {}  # why each gave no answer
+
+
+async def find_unsettled(
+    groups: Mapping[GroupId, Group], only: TransactionId | None, seconds: float
+) -> UnsettledTransactions:
+    """Ask the leaders of all shards for their unsettled transactions, or `only` for one.
+
+    Raises ShardSplit, PermissionDenied or Unauthenticated.
+    """
+    found: dict[TransactionId, dict[GroupId, UnsettledPart]] = {}
+    silent: dict[GroupId, str] = {}
+
+    async def ask(shard: GroupId) -> None:
+        """Note what one shard holds, or why it doesn't tell."""
+        try:
+            body = await groups[shard].ask(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
+        except (ShardSplit, PermissionDenied, Unauthenticated):
+            raise
+        except AegisError as error:
+            silent[shard] = str(error)
+            return
+        for part in msgspec.msgpack.decode(body, type=list[UnsettledPart]):
+            found.setdefault(part.transaction, {})[shard] = part
+
+    await asyncio.gather(*map(ask, groups))
+    rows = [_put_together(transaction, parts, silent) for transaction, parts in found.items()]
+    return UnsettledTransactions(tuple(sorted(rows, key=lambda row: -row.age_ms)), dict(sorted(silent.items())))
+
+
+def _put_together(
+    transaction: TransactionId, parts: Mapping[GroupId, UnsettledPart], silent: Mapping[GroupId, str]
+) -> UnsettledTransaction:
+    """Return one transaction from what each shard holds of it."""
+    anchor = anchor_of(transaction)
+    return UnsettledTransaction(
+        id=format_id(transaction),
+        state="committed" if anchor in parts else "unknown" if anchor in silent else "prepared",
+        age_ms=max(time.time_ns() // 1_000_000 - min(part.since_ms for part in parts.values()), 0),
+        anchor=anchor,
+        shards=tuple(sorted({each for shard, part in parts.items() for each in part.untold or (shard,)})),
+        locks=sum(part.locks for part in parts.values()),
+        keys=tuple(sorted({key for part in parts.values() for key in part.keys})),
+    )

@@ -1,0 +1,1 @@
+"""Users, roles and the permission that each request needs."""

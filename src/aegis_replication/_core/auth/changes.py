@@ -1,0 +1,61 @@
+"""Admins' requests about users at the home group's leader. A change is answered when the members have it."""
+
+from typing import Final
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.auth.rules import AccessReply, change_rules, decode_access, list_users
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_refused, reply_results, reply_with
+from aegis_replication.errors import ChangePending, ChangeRefused
+
+SPREAD_MS: Final = 1_000.0
+"""For how long the answer to a change waits for connected members beyond the majority. Each checks its own clients."""
+
+
+class AccessChanges:
+    """The `Service` for ACCESS requests: lists users, and logs changes of the access rules."""
+
+    __slots__ = ("_raft", "waiting")
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        # The entry of each change, until when it waits for all members, and who asked. Bounded by SPREAD_MS, since no
+        # change is taken before the last one is committed.
+        self.waiting: list[tuple[LogIndex, float, Caller]] = []
+
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
+        """Log a change, or answer at once. Raises InvalidArgument for a malformed request."""
+        raft, request = self._raft, decode_access(body)
+        if (change := request.change) is None:
+            reply_results([caller], [AccessReply(list_users(raft.configuration.access))], replies)
+            return
+        try:
+            raft.change_access(lambda rules: change_rules(rules, change, request.id))
+        except (ChangePending, ChangeRefused) as error:
+            replies.append(reply_refused(caller, error))
+        else:
+            self.waiting.append((raft.configuration_index, now_ms + SPREAD_MS, caller))
+
+    def poll(self, now_ms: float, replies: list[Reply]) -> bool:
+        """Answer the committed changes that all connected members hold, or that have waited SPREAD_MS for them.
+
+        Returns whether changes are still pending.
+        """
+        raft, role = self._raft, self._raft.current_role
+        while self.waiting and isinstance(role, Leader):
+            index, until_ms, caller = self.waiting[0]
+            lagging = {node for node in raft.configuration.members if role.replication.matches.get(node, 0) < index}
+            if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.introductions)):
+                break
+            del self.waiting[0]
+            answer = AccessReply(list_users(raft.configuration.access), tuple(sorted(lagging)))
+            reply_results([caller], [answer], replies)
+        return bool(self.waiting)
+
+    def fail_pending(self, replies: list[Reply]) -> list[Caller]:
+        """Answer that the outcome of all pending changes is unknown."""
+        replies += [reply_with(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
+        self.waiting = []
+        return []

@@ -1,0 +1,167 @@
+"""The role that each request needs. A request that isn't understood here is for the cluster's admins only."""
+
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from aegis_replication._core.auth.rights import NodeRights, Rights
+from aegis_replication._core.auth.rules import GrantRole, RevokeRole, decode_access
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, decode_admin
+from aegis_replication._core.protocol.management import Describe, decode_management
+from aegis_replication._core.transactions.commands import Commit, Prepare, Settling, Unsettled, Vote, place_of
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication.state_machine.commands import Command, Get, Put, Query
+from aegis_replication.state_machine.message import NO_KEYS, Message
+
+_SHOWN_BYTES: Final = 60
+_ADMIN: Final = "admin on the whole cluster"
+
+_KEY_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
+_OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
+_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
+
+
+class _ObjectRequest(msgspec.Struct, array_like=True):
+    """The beginning of every request about objects. The name in a listing is a prefix."""
+
+    tag: str
+    name: str
+
+
+_OBJECT_REQUEST: Final = msgspec.msgpack.Decoder(_ObjectRequest)
+
+
+class Objection(NamedTuple):
+    """The reply that a request gets instead of being carried out."""
+
+    status: int
+    detail: Any
+    is_failure: bool = True  # False: honest clients meet it too, and go on by themselves
+
+
+def is_description(kind: int, body: bytes) -> bool:
+    """Return whether a request only asks about nodes, members or shards, as every client must to find leaders."""
+    try:
+        if kind == wire.ADMIN:
+            return isinstance(decode_admin(body), Members)
+        if kind == wire.MANAGE:
+            return isinstance(decode_management(body), Describe)
+    except InvalidArgument:
+        return False
+    return kind in wire.REQUESTS and wire.REQUESTS[kind].public
+
+
+class Permissions:
+    """Checks the requests to one cluster. Without `has_keys` it replicates a user's own machine."""
+
+    __slots__ = ("_has_keys", "_head_bytes")
+
+    def __init__(self, *, has_keys: bool, is_sharded: bool) -> None:
+        self._has_keys = has_keys
+        self._head_bytes = wire.GENERATION.size if is_sharded else 0
+
+    def check(self, rights: Rights, kind: int, body: bytes) -> Objection | None:
+        """Return the objection to a user's request; None if the user may make it."""
+        if rights.is_cluster_admin:
+            return None
+        try:
+            if isinstance(rights, NodeRights) and kind == wire.ADMIN and rights.allows_without_role(decode_admin(body)):
+                return None
+            if kind == wire.COMMAND:
+                return self._check_command(rights, body[self._head_bytes :])
+            lacking = self._lacking_role(rights, kind, body)
+        except (*UNDECODABLE, InvalidArgument, ProtocolError):
+            lacking = f"{_ADMIN}, which a malformed or unknown request needs"
+        return _denied(rights, lacking) if lacking else None
+
+    def _lacking_role(self, rights: Rights, kind: int, body: bytes) -> str:
+        """Return the role that a user lacks for a request other than a command; "" if it lacks none."""
+        if kind in (wire.QUERY, wire.READ):
+            if self._has_keys:
+                query = body[self._head_bytes :]
+                asked = _KEY_QUERY.decode(query if kind == wire.QUERY else wire.decode_read(query)[1])
+                if type(asked) is Get and rights.read.has(asked.key):
+                    return ""
+                if type(asked) is not Unsettled:  # its answer names locked keys
+                    return _lacking_for_keys(rights, asked)
+            return "" if rights.read.has(b"") else "read without a prefix"
+        if kind in wire.OBJECT_KINDS:
+            request = _OBJECT_REQUEST.decode(body)
+            if request.tag not in ("open", "update", "query", "wait", "list"):
+                return _ADMIN
+            name = request.name.encode()
+            level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
+            return "" if allowed.has(name) else f"{level} on {_shown(name)}"
+        if kind == wire.ACCESS:
+            change = decode_access(body).change
+            if isinstance(change, GrantRole | RevokeRole) and (prefix := change.role.prefix):
+                return "" if rights.admin.has(prefix) else f"admin on {_shown(prefix)}"
+            return "" if change is None and rights.admin.prefixes else _ADMIN
+        return "" if is_description(kind, body) else _ADMIN
+
+    def _check_command(self, rights: Rights, body: bytes) -> Objection | None:
+        """Return the objection to a command: to its keys, its session or its transactions."""
+        if not self._has_keys:
+            session, sequence, _, _ = _OWN_COMMAND.decode(body)
+            if not rights.write.has(b""):
+                return _denied(rights, "write without a prefix")
+            return _check_session(rights, session, sequence)
+        session, sequence, _, command = _KEY_COMMAND.decode(body)
+        if type(command) is Put and rights.write.has(command.key):
+            return _check_session(rights, session, sequence)
+        # Readers may open sessions: their transactions are validated by batches of conditions.
+        if lacking := _lacking_for_keys(rights, command) if rights.read.prefixes else "write on any keys":
+            return _denied(rights, lacking)
+        return _check_session(rights, session, sequence) or _check_transactions(rights, command)
+
+
+def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:
+    """Return the role that a user lacks for the keys and ranges of a command or query; "" if it lacks none."""
+    touched = NO_KEYS if asked is None else asked.footprint()  # None opens a session
+    for level, allowed, keys, spans in (
+        ("write", rights.write, touched.written, touched.cleared),
+        ("read", rights.read, touched.read, touched.scanned),
+    ):
+        if forbidden := [key for key in keys if not allowed.has(key)]:
+            return f"{level} on {_shown(min(forbidden))}"
+        for start, end in spans:
+            if not allowed.has_range(start, end):
+                return f"{level} on all keys from {_shown(start)} to {'the last' if end is None else _shown(end)}"
+    return ""
+
+
+def _check_session(rights: Rights, session: bytes, sequence: int) -> Objection | None:
+    """Return the objection to a session that isn't the user's own. It leads the client to open one that is."""
+    if not session or session.startswith(rights.session_prefix):
+        return None
+    if sequence:
+        return Objection(wire.SESSION_EXPIRED, f"this is no session of user {rights.user}: open a new one", False)
+    why = f"sessions of user {rights.user} begin with {rights.session_prefix.hex()}: open such a one"
+    return Objection(wire.DENIED, (why, rights.session_prefix), False)
+
+
+def _check_transactions(rights: Rights, command: Any) -> Objection | None:
+    """Return the objection to a command of two-phase commit that names the transaction of another user."""
+
+    def is_own(transaction: bytes) -> bool:
+        """Return whether the Commit of `transaction` has a session of this user."""
+        return place_of(transaction)[1].startswith(rights.session_prefix)
+
+    if isinstance(command, Prepare | Commit) and not is_own(command.transaction):
+        return Objection(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
+    if isinstance(command, Settling) and not all(is_own(transaction) for transaction, _ in command.items):
+        return _denied(rights, f"{_ADMIN}, which settling the transactions of others needs")
+    return None
+
+
+def _denied(rights: Rights, role: str) -> Objection:
+    """Return the objection that a user lacks `role`."""
+    if isinstance(rights, NodeRights):
+        return Objection(wire.DENIED, (rights.explain_denial(), b""))
+    return Objection(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))
+
+
+def _shown(key: bytes) -> str:
+    """Return the start of a key in quotation marks, escaped."""
+    return repr(key[:_SHOWN_BYTES])[1:]

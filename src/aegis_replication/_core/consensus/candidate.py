@@ -1,0 +1,147 @@
+"""The roles of a node that wants to lead: a pre-candidate asks whether it could win, a candidate asks for votes.
+
+(Raft Figure 2, "Candidates"; thesis §9.6.)
+"""
+
+from typing import ClassVar
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus import voting
+from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot, RequestVote, VoteReply
+from aegis_replication._core.consensus.quorum import election_outcome
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.role import Handler, Role
+from aegis_replication._core.consensus.transition import (
+    CANDIDATE,
+    PRE_CANDIDATE,
+    Transition,
+    to_candidate,
+    to_follower,
+    to_leader,
+    to_pre_candidate,
+)
+
+
+class Campaign(Role):
+    """The base of both roles: it counts votes, one for each voter."""
+
+    __slots__ = ("votes",)
+
+    def __init__(self, state: ReplicaState, transition: Transition) -> None:
+        super().__init__(state, transition)
+        # Whether each voter has granted its vote, as far as it has answered. An answer that comes twice counts once.
+        self.votes: dict[NodeId, bool] = {}
+
+    def electorate(self) -> list[NodeId]:
+        """The other voters, of both halves of a joint configuration."""
+        configuration = self.state.configuration
+        return sorted({*configuration.voters, *configuration.outgoing} - {self.state.node})
+
+    def outcome(self) -> bool | None:
+        """True if the vote is won, False if it is lost, None while it is open."""
+        configuration = self.state.configuration
+        return election_outcome(configuration.voters, configuration.outgoing, self.votes)
+
+    def count(self, voter: NodeId, granted: bool) -> bool | None:
+        """Count a vote and return the outcome so far. An older refusal that comes late doesn't take back a grant."""
+        if not self.votes.get(voter, False):
+            self.votes[voter] = granted
+        return self.outcome()
+
+    def score(self) -> str:
+        """How many votes this node has, for the log line."""
+        configuration = self.state.configuration
+        voters = {*configuration.voters, *configuration.outgoing}
+        return f"{sum(self.votes.get(voter, False) for voter in voters)} of {len(voters)} votes"
+
+    def on_leader(self, source: NodeId, message: AppendEntries | InstallSnapshot) -> Transition:
+        """Follow the leader of this term (§5.2)."""
+        return to_follower(source, f"{source} leads this term", redeliver=True)
+
+    def on_deadline(self) -> Transition | None:
+        """Begin again: nobody has won in time (§5.2). If this node's own disk is what is slow, wait on."""
+        state = self.state
+        if not state.is_term_durable:
+            self.deadline_ms = state.draw_election_deadline()
+            return None
+        if not voting.may_lead(state):
+            return to_follower(None, "is no voter any more")
+        why = f"no majority in time: {self.score()}"
+        return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
+
+
+class PreCandidate(Campaign):
+    """The role that asks whether an election in the next term could be won, without entering that term."""
+
+    __slots__ = ()
+
+    name: ClassVar[str] = PRE_CANDIDATE
+
+    def enter(self, transition: Transition) -> Transition | None:
+        """Ask all voters. A single voter has its answer already."""
+        state = self.state
+        request = RequestVote(state.term + 1, state.log.last, pre=True)
+        for voter in self.electorate():
+            state.send(voter, request)
+        return self._decide(self.count(state.node, True))
+
+    def on_vote_reply(self, source: NodeId, message: VoteReply) -> Transition | None:
+        """Count a pre-vote. A refusal from a later term doesn't get here: it has ended this role before."""
+        state = self.state
+        if not message.pre or (message.granted and message.term != state.term + 1):
+            return None  # the answer to an earlier pre-vote
+        return self._decide(self.count(source, message.granted))
+
+    def _decide(self, outcome: bool | None) -> Transition | None:
+        """Stand for election if it can be won, follow if it can't, wait while that is open."""
+        if outcome is None:
+            return None
+        if outcome:
+            return to_candidate(f"would win with {self.score()}")
+        return to_follower(None, f"would not win: {self.score()}")
+
+    handlers: ClassVar[dict[type, Handler]] = {
+        AppendEntries: Campaign.on_leader,
+        InstallSnapshot: Campaign.on_leader,
+        RequestVote: Role.on_request_vote,
+        VoteReply: on_vote_reply,
+    }
+
+
+class Candidate(Campaign):
+    """The role that asks for votes in a new term, after giving itself its own (§5.2)."""
+
+    __slots__ = ()
+
+    name: ClassVar[str] = CANDIDATE
+
+    def enter(self, transition: Transition) -> Transition | None:
+        """Enter the next term, vote for this node, and ask the others once that vote is durable.
+
+        Otherwise a candidate that crashes could vote for another in the same term after others have counted on it.
+        """
+        state = self.state
+        state.enter_term(state.term + 1, vote=state.node)
+        request = RequestVote(state.term, state.log.last, force=transition.force)
+        for voter in self.electorate():
+            state.reply(voter, request)
+        state.reply(state.node, VoteReply(state.term, True))
+        return None
+
+    def on_vote_reply(self, source: NodeId, message: VoteReply) -> Transition | None:
+        """Count a vote of this term (§5.2)."""
+        if message.pre:
+            return None
+        outcome = self.count(source, message.granted)
+        if outcome is None:
+            return None
+        if outcome:
+            return to_leader(f"won election with {self.score()}")
+        return to_follower(None, f"lost election with {self.score()}")
+
+    handlers: ClassVar[dict[type, Handler]] = {
+        AppendEntries: Campaign.on_leader,
+        InstallSnapshot: Campaign.on_leader,
+        RequestVote: Role.on_request_vote,
+        VoteReply: on_vote_reply,
+    }

@@ -1,0 +1,311 @@
+"""The changes of members that can be asked for, and the configuration that follows from each (Raft §6; thesis §4).
+
+All here are pure functions of configurations. Whether a change may begin now is decided in `membership`.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
+from aegis_replication.log import FORMAT_COORDINATION
+
+VOTERS_MAX = 25
+"""More voters make every commit slower and none of them safer."""
+
+MEMBERS_MAX = 100
+
+REMOVED_MAX = 1000
+"""How many removed nodes a configuration remembers: the latest ones."""
+
+ADDRESS_CHARACTERS_MAX = 300
+
+_PORT = r"(?!0+$)(?:[0-9]{1,4}|[0-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
+_ADDRESS = re.compile(r"(?:[^\s:\[\]]+|\[[0-9a-fA-F:.%]+\]):" + _PORT)
+
+
+class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="add"):
+    """Send `node` the log from now on; with `promote` it becomes a voter as soon as it has caught up."""
+
+    node: NodeId
+    address: str = ""  # where its peers connect; empty where names suffice
+    incarnation: int = 0  # of its data directory; 0: whatever it turns out to be
+    promote: bool = False
+
+
+class Promote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="promote"):
+    """Make a learner that has caught up a voter."""
+
+    node: NodeId
+
+
+class Demote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="demote"):
+    """Make a voter a learner."""
+
+    node: NodeId
+
+
+class Remove(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="remove"):
+    """Take `node` out of the group: it is sent nothing more, and not listened to."""
+
+    node: NodeId
+
+
+class Replace(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="replace"):
+    """Add `new`, and once it has caught up make it a voter in the place of `old`, in one joint change."""
+
+    old: NodeId
+    new: NodeId
+    address: str = ""
+    incarnation: int = 0
+
+
+class SetAddress(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="address"):
+    """Note that `node` has another address now."""
+
+    node: NodeId
+    address: str
+
+
+MemberChange: TypeAlias = AddLearner | Promote | Demote | Remove | Replace | SetAddress
+
+Change: TypeAlias = MemberChange
+"""The name that MemberChange had first. It stays importable."""
+
+
+def apply_change(configuration: Configuration, change: MemberChange, *, joint: bool = False) -> Configuration:
+    """Return the next configuration on the way to `change`; `configuration` itself when it is so already.
+
+    A difference of one voter is made in one step, anything more, or `joint`, by way of both majorities. Raises
+    UnknownMember, MemberExists, WouldLoseQuorum or InvalidArgument.
+    """
+    assert not configuration.is_joint, f"a change of a joint configuration: {configuration}"
+    draft = _Draft(configuration)
+    _APPLY[type(change)](draft, change)
+    draft.check_size()
+    made = draft.finish(joint=joint)
+    return configuration if made == configuration else made
+
+
+def promote_learner(configuration: Configuration, node: NodeId) -> Configuration:
+    """Return the next configuration when learner `node` becomes a voter, in the place of whoever it was to replace."""
+    draft = _Draft(configuration)
+    old = draft.promotions.get(node, "")
+    _promote(draft, Promote(node))
+    if old:
+        _remove(draft, Remove(old))
+    return draft.finish(joint=False)
+
+
+def leave_joint(configuration: Configuration) -> Configuration:
+    """Return the new half of a joint configuration (§6: C-new)."""
+    return _Draft(configuration).finish(joint=False)
+
+
+def add_introductions(
+    configuration: Configuration, introductions: dict[NodeId, Introduction], leader: NodeId
+) -> Configuration:
+    """Return `configuration` with what its members say of themselves; itself if it knows all that already.
+
+    A known incarnation is never replaced: a directory made anew must be added again by its operator. Nor is the origin:
+    the first `leader` that gets here gives the cluster its own.
+    """
+    assert not configuration.is_joint, f"introductions into a joint configuration: {configuration}"
+    draft = _Draft(configuration)
+    for node, told in introductions.items():
+        if node in configuration.members:
+            if told.incarnation and node not in draft.incarnations:
+                draft.incarnations[node] = told.incarnation
+            if is_address(told.peer_address) and draft.incarnations.get(node, told.incarnation) == told.incarnation:
+                draft.addresses[node] = told.peer_address
+    if not draft.origin and leader in introductions:
+        draft.origin = introductions[leader].incarnation
+    known = (configuration.addresses, configuration.incarnations, configuration.origin)
+    is_news = (draft.addresses, draft.incarnations, draft.origin) != known
+    return draft.finish(joint=False) if is_news else configuration
+
+
+def raise_format(configuration: Configuration, introductions: Mapping[NodeId, Introduction]) -> Configuration:
+    """Return `configuration` with the newest format that all members support; itself if that format is no newer.
+
+    A member that is away blocks the change: it may come back as an older program, and there is no way back.
+    """
+    assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
+    told = [introductions.get(node) for node in configuration.members]
+    wanted = min(0 if each is None else each.format_highest for each in told)
+    if wanted > configuration.format:
+        return msgspec.structs.replace(configuration, format=wanted)
+    return configuration
+
+
+def is_address(text: str) -> bool:
+    """Whether `text` is host:port, such as 10.0.0.4:7481 or [::1]:7481. Every node must take it for an address."""
+    return len(text) <= ADDRESS_CHARACTERS_MAX and _ADDRESS.fullmatch(text) is not None
+
+
+class _Draft:
+    """A configuration under change: what a change may touch. All else stays as it is in `old`."""
+
+    __slots__ = ("addresses", "incarnations", "learners", "old", "origin", "promotions", "voters")
+
+    def __init__(self, configuration: Configuration) -> None:
+        self.old = configuration
+        self.voters, self.learners = set(configuration.voters), set(configuration.learners)
+        self.addresses = dict(configuration.addresses)
+        self.incarnations = dict(configuration.incarnations)
+        self.promotions = dict(configuration.promotions)
+        self.origin = configuration.origin
+
+    @property
+    def members(self) -> set[NodeId]:
+        """Voters and learners after the change."""
+        return self.voters | self.learners
+
+    def check_size(self) -> None:
+        """Raise InvalidArgument if there are too many members, or too many voters once all promotions are done.
+
+        Only for requests: what follows from them later, by itself, must not fail.
+        """
+        promised = sum(node in self.learners and old not in self.voters for node, old in self.promotions.items())
+        voters = len(self.voters) + promised
+        if voters > VOTERS_MAX or len(self.members) > MEMBERS_MAX:
+            raise InvalidArgument(
+                f"{voters} voters and {len(self.members)} members: at most {VOTERS_MAX} and {MEMBERS_MAX}; "
+                "remove some first"
+            )
+
+    def finish(self, *, joint: bool) -> Configuration:
+        """Return the changed configuration: a joint one if more than one voter differs, or `joint` asks for it."""
+        old = self.old.voters
+        if not self.voters:
+            raise WouldLoseQuorum(f"{', '.join(old)} is the last voter: add another one first")
+        difference = self.voters.symmetric_difference(old)
+        outgoing = old if len(difference) > 1 or (joint and difference) else ()
+        members = self.members.union(outgoing)
+        # In the order of make_configuration.
+        return msgspec.structs.replace(
+            self.old,
+            voters=tuple(sorted(self.voters)),
+            outgoing=outgoing,
+            learners=tuple(sorted(self.learners)),
+            addresses={node: self.addresses[node] for node in sorted(members.intersection(self.addresses))},
+            incarnations={node: self.incarnations[node] for node in sorted(members.intersection(self.incarnations))},
+            promotions={node: self.promotions[node] for node in sorted(self.learners.intersection(self.promotions))},
+            founders=self.old.founders or (old if difference else ()),
+            origin=self.origin,
+            removed=self._removed(members),
+        )
+
+    def _removed(self, members: set[NodeId]) -> tuple[NodeId, ...]:
+        """Return `Configuration.removed` for the new `members`. Only a cluster with users records removals."""
+        old = self.old
+        candidates = sorted(old.members) if old.access and old.format >= FORMAT_COORDINATION else ()
+        return tuple(node for node in (*old.removed, *candidates) if node not in members)[-REMOVED_MAX:]
+
+    def set_address(self, node: NodeId, address: str) -> None:
+        """Note where `node` is reached, if that is told."""
+        if address:
+            if not is_address(address):
+                raise InvalidArgument(f"address {address!r} of {node}: must be host:port, such as '10.0.0.4:7481'")
+            self.addresses[node] = address
+
+
+def _add(draft: _Draft, change: AddLearner) -> None:
+    """Add a learner. If the node is a member already, take up what the request says anew."""
+    node = node_id(change.node)
+    known = draft.incarnations.get(node, 0)
+    if node in draft.voters:
+        if change.incarnation and known and change.incarnation != known:
+            raise MemberExists(
+                f"{node} is a voter with another data directory ({known:016x}, not {change.incarnation:016x}): what it "
+                f"promised there is forgotten. Remove it first (aegis node remove {node}), then add it"
+            )
+        if not change.promote:
+            raise MemberExists(f"{node} is a voter already: demote it if it is to be a learner")
+        draft.set_address(node, change.address)
+        return
+    draft.learners.add(node)
+    draft.set_address(node, change.address)
+    if change.incarnation:
+        draft.incarnations[node] = change.incarnation
+    if change.promote:
+        draft.promotions.setdefault(node, "")
+
+
+def _promote(draft: _Draft, change: Promote) -> None:
+    """Make a learner a voter."""
+    if change.node in draft.voters:
+        return
+    if change.node not in draft.learners:
+        raise UnknownMember(f"{change.node} is not a member: add it first (aegis node add {change.node}=HOST:PORT)")
+    draft.learners.discard(change.node)
+    draft.promotions.pop(change.node, None)
+    draft.voters.add(change.node)
+
+
+def _demote(draft: _Draft, change: Demote) -> None:
+    """Make a voter a learner. A learner that was to be promoted isn't any more."""
+    if change.node in draft.learners:
+        draft.promotions.pop(change.node, None)
+        return
+    if change.node not in draft.voters:
+        raise UnknownMember(f"{change.node} is not a member: nothing to demote")
+    draft.voters.discard(change.node)
+    draft.learners.add(change.node)
+
+
+def _remove(draft: _Draft, change: Remove) -> None:
+    """Remove a member. Whoever was to take its place becomes an additional voter."""
+    draft.voters.discard(change.node)
+    draft.learners.discard(change.node)
+    for learner, old in draft.promotions.items():
+        if old == change.node:
+            draft.promotions[learner] = ""
+
+
+def _replace(draft: _Draft, change: Replace) -> None:
+    """Add a learner that takes a voter's place once it has caught up."""
+    old, new = change.old, node_id(change.new)
+    if old == new:
+        raise InvalidArgument(
+            f"{old} can't take its own place: give the new node another name, or remove {old} and add it again"
+        )
+    if old not in draft.voters:
+        if new in draft.voters and old not in draft.learners:
+            return  # done already
+        raise UnknownMember(f"{old} is not a voter: there is no place to take")
+    if new in draft.voters:
+        raise MemberExists(
+            f"{new} is a voter already, so there would be one less: replace {old} by a new node, or remove it (aegis "
+            f"node remove {old})"
+        )
+    other = [learner for learner, place in draft.promotions.items() if place == old and learner != new]
+    if other:
+        raise MemberExists(f"{other[0]} is about to take the place of {old}: remove {other[0]} first, or let it")
+    place = draft.promotions.get(new)
+    if place and place != old:
+        raise MemberExists(f"{new} is about to take the place of {place}: remove {new} first, or let it")
+    _add(draft, AddLearner(new, change.address, change.incarnation))
+    draft.promotions[new] = old
+
+
+def _set_address(draft: _Draft, change: SetAddress) -> None:
+    """Change a member's address."""
+    if change.node not in draft.members:
+        raise UnknownMember(f"{change.node} is not a member: it has no address to change")
+    draft.set_address(change.node, change.address)
+
+
+_APPLY: dict[type, Any] = {
+    AddLearner: _add,
+    Promote: _promote,
+    Demote: _demote,
+    Remove: _remove,
+    Replace: _replace,
+    SetAddress: _set_address,
+}

@@ -1,0 +1,303 @@
+"""The settings of a replica, each with its unit, bounds and reason (Raft §5.6, §9.3)."""
+
+import inspect
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias, get_type_hints
+
+from aegis_replication._base.ids import GroupId, NodeId, node_id
+from aegis_replication._core.consensus.configuration import Configuration, make_configuration
+from aegis_replication.errors import ConfigError, IncompatibleVersion, InvalidArgument
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST
+
+Duration: TypeAlias = float | timedelta
+"""Milliseconds, or a timedelta."""
+
+MEBIBYTE: Final = 1024 * 1024
+
+
+class InFile(NamedTuple):
+    """The bounds of a setting in section [raft] of a node's configuration file, and its default where that differs."""
+
+    least: int
+    most: int | None = None
+    default: int | None = None
+
+
+class Setting(NamedTuple):
+    """The description of an attribute of RaftConfig. Its default stands in the signature of `RaftConfig.__init__`."""
+
+    unit: str
+    about: str
+    least: int = 1
+    in_file: InFile | None = None  # None: a configuration file doesn't offer it
+
+
+class RaftConfig:
+    """One replica's settings. Immutable; `replace` and the `with_...` methods return a changed copy.
+
+    >>> RaftConfig(node_id=1, peers=[2, 3], election_timeout=(150, 300), heartbeat_interval=50).voters
+    ('1', '2', '3')
+
+    `peers` is a list of ids, or a mapping of ids to "host:port"; it may name this node too. An election timeout given
+    as one number T stands for T to 2 T. Raises ConfigError for a value that can't work.
+    """
+
+    node_id: NodeId
+    peers: tuple[NodeId, ...]  # the other voters, sorted
+    addresses: dict[NodeId, str]  # "host:port" of each node that was given with one
+    election_timeout_min_ms: Annotated[
+        float, Setting("ms", "shortest silence before an election", in_file=InFile(2, 600_000))
+    ]
+    election_timeout_max_ms: Annotated[
+        float, Setting("ms", "longest silence before an election", in_file=InFile(2, 600_000))
+    ]
+    heartbeat_interval_ms: Annotated[
+        float, Setting("ms", "how often an idle leader is heard", in_file=InFile(1, 60_000))
+    ]
+    # A single entry always goes, however many commands it has.
+    max_entries_per_request: Annotated[int, Setting("commands", "commands in one append, about", in_file=InFile(1))]
+    # A single entry always goes, however large it is.
+    append_bytes_max: Annotated[int, Setting("bytes", "one append")]
+    inflight_bytes_max: Annotated[int, Setting("bytes", "sent to one follower and not yet acknowledged")]
+    # A leader refuses commands beyond either of these two. One at a time always goes.
+    max_uncommitted_bytes: Annotated[
+        int, Setting("bytes", "commands taken and not yet on a majority", in_file=InFile(MEBIBYTE))
+    ]
+    max_unapplied_bytes: Annotated[
+        int, Setting("bytes", "commands committed and not yet carried out", in_file=InFile(MEBIBYTE))
+    ]
+    # A snapshot is made after so many commands or so many bytes, whichever comes first. Nodes with a configuration file
+    # go by bytes: their count is for machines with few, small, expensive commands.
+    snapshot_threshold: Annotated[
+        int, Setting("commands", "commands applied between snapshots", in_file=InFile(1, default=1_000_000))
+    ]
+    snapshot_log_bytes: Annotated[int, Setting("bytes", "log written between snapshots", in_file=InFile(65_536))]
+    snapshot_bytes_per_second: Annotated[
+        int, Setting("bytes/s", "snapshots sent to other nodes, all together; 0: no limit", 0, in_file=InFile(0))
+    ]
+    # For followers a little behind, the log keeps so many entries below a snapshot, or as many as fit into so many
+    # bytes, whichever is less.
+    trailing_entries: Annotated[int, Setting("entries", "kept in the log below a snapshot", 0)]
+    trailing_bytes: Annotated[int, Setting("bytes", "kept in the log below a snapshot", 0)]
+    pre_vote: Annotated[bool, Setting("", "ask whether an election could be won before starting one (thesis §9.6)")]
+    # With it, voters also refuse their votes while they hear a leader (§6).
+    check_quorum: Annotated[bool, Setting("", "a leader that hears no majority steps down")]
+    priority: Annotated[
+        int, Setting("points", "leadership goes to the highest; 0: never to this node", 0, in_file=InFile(0, 1000))
+    ]
+    format_highest: Annotated[
+        int,
+        Setting(
+            "",
+            "newer formats are not used, so that an older program can come back",
+            in_file=InFile(1, FORMAT_HIGHEST),
+        ),
+    ]
+
+    def __init__(
+        self,
+        node_id: int | str = 1,
+        peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] | Mapping[int | str, str] = (),
+        *,
+        election_timeout: Duration | tuple[Duration, Duration] | None = None,
+        election_timeout_min: Duration | None = None,
+        election_timeout_max: Duration | None = None,
+        heartbeat_interval: Duration = 50,
+        max_entries_per_request: int = 100,
+        append_bytes_max: int = MEBIBYTE,
+        inflight_bytes_max: int | None = None,
+        max_uncommitted_bytes: int = 64 * MEBIBYTE,
+        max_unapplied_bytes: int = 64 * MEBIBYTE,
+        snapshot_threshold: int = 10_000,
+        snapshot_log_bytes: int = 64 * MEBIBYTE,
+        snapshot_bytes_per_second: int = 64 * MEBIBYTE,
+        trailing_entries: int = 1_000,
+        trailing_bytes: int = 16 * MEBIBYTE,
+        pre_vote: bool = True,
+        check_quorum: bool = True,
+        priority: int = 1,
+        format_highest: int = FORMAT_HIGHEST,
+    ) -> None:
+        values: dict[str, Any] = {**locals()}  # each argument, by its name
+        del values["self"]
+        heartbeat = _milliseconds("heartbeat_interval", heartbeat_interval, 50)
+        low, high = _election_timeout(election_timeout, election_timeout_min, election_timeout_max)
+        if low <= heartbeat:
+            raise ConfigError(
+                f"election_timeout_min = {low:g} ms: must exceed heartbeat_interval ({heartbeat:g} ms); "
+                f"try {3 * heartbeat:g}"
+            )
+        if high < low:
+            raise ConfigError(
+                f"election_timeout_max = {high:g} ms: must be at least election_timeout_min ({low:g} ms); "
+                f"try {2 * low:g}"
+            )
+        own = _name("node_id", node_id)
+        others, addresses = _peers(peers)
+        values |= {
+            "node_id": own,
+            "peers": tuple(sorted(others - {own})),
+            "addresses": addresses,
+            "election_timeout_min_ms": low,
+            "election_timeout_max_ms": high,
+            "heartbeat_interval_ms": heartbeat,
+            "format_highest": _format(format_highest),
+        }
+        if inflight_bytes_max is None:
+            values["inflight_bytes_max"] = 2 * _count("append_bytes_max", append_bytes_max)
+        for name, kind in _ATTRIBUTES.items():
+            value = values[name]
+            if kind is int:
+                _count(name, value)
+            elif kind is bool:
+                _check_switch(name, value)
+            object.__setattr__(self, name, value)
+
+    @property
+    def voters(self) -> tuple[NodeId, ...]:
+        """This node and its peers, sorted."""
+        return tuple(sorted((self.node_id, *self.peers)))
+
+    def configuration(self) -> Configuration:
+        """The first configuration of a new group with these members."""
+        return make_configuration(self.voters, addresses=self.addresses)
+
+    def check_format(self, format: int, group: GroupId) -> None:
+        """Raise IncompatibleVersion if this node can't read and write `format`, which `group` writes."""
+        if format > self.format_highest:
+            raise IncompatibleVersion(
+                f"{self.node_id}: group {group} writes format {format}, this node may use formats up to "
+                f"{self.format_highest} (its program knows {FORMAT_LOWEST} to {FORMAT_HIGHEST}): start a program that "
+                "knows it, and without a lower format_highest; there is no way back"
+            )
+
+    def replace(self, **changes: Any) -> "RaftConfig":
+        """A copy with these arguments of the constructor changed; validated as a new one is."""
+        return RaftConfig(**{**self._arguments(), **changes})
+
+    def with_election_timeout(
+        self, least: Duration | tuple[Duration, Duration], most: Duration | None = None
+    ) -> "RaftConfig":
+        """A copy with this election timeout: one duration T (T to 2 T), a pair, or two durations."""
+        if most is None:
+            return self.replace(election_timeout=least, election_timeout_min=None, election_timeout_max=None)
+        return self.replace(election_timeout=None, election_timeout_min=least, election_timeout_max=most)
+
+    def with_heartbeat_interval(self, interval: Duration) -> "RaftConfig":
+        """A copy with this heartbeat interval."""
+        return self.replace(heartbeat_interval=interval)
+
+    def _arguments(self) -> dict[str, Any]:
+        """The arguments of the constructor that make an equal RaftConfig."""
+        values = {name: getattr(self, name) for name in _ATTRIBUTES}
+        addresses = values.pop("addresses")
+        if addresses:
+            values["peers"] = {peer: addresses.get(peer, "") for peer in (*self.peers, *addresses)}
+        for name in ("election_timeout_min", "election_timeout_max", "heartbeat_interval"):
+            values[name] = values.pop(f"{name}_ms")
+        return values
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(f"a RaftConfig doesn't change: use replace({name}=...) for a changed copy")
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, RaftConfig):
+            return NotImplemented
+        return all(getattr(self, name) == getattr(other, name) for name in _ATTRIBUTES)
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __repr__(self) -> str:
+        return f"RaftConfig({', '.join(f'{name}={value!r}' for name, value in self._arguments().items())})"
+
+
+def _name(key: str, value: int | str) -> NodeId:
+    """Return the node id that `value` stands for. Raises ConfigError, naming `key`."""
+    try:
+        return node_id(value)
+    except InvalidArgument as error:
+        raise ConfigError(f"{key} = {value!r}: {error}") from None
+
+
+def _peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
+    """Return the ids in `peers`, a list or a mapping, and the addresses that come with them. Raises ConfigError."""
+    if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
+        raise ConfigError(f"peers = {peers!r}: must be a list of ids or a mapping of ids to 'host:port'; try [2, 3]")
+    if not isinstance(peers, Mapping):
+        return {_name("peers", peer) for peer in peers}, {}
+    addresses = {}
+    for peer, address in peers.items():
+        if not isinstance(address, str):
+            raise ConfigError(f"peers[{peer!r}] = {address!r}: must be an address; try '127.0.0.1:7101'")
+        addresses[_name("peers", peer)] = address
+    return set(addresses), {peer: address for peer, address in sorted(addresses.items()) if address}
+
+
+def _election_timeout(both: Any, least: Duration | None, most: Duration | None) -> tuple[float, float]:
+    """Return the bounds in ms that the three arguments say together; a named bound goes before `both`."""
+    low: Duration
+    high: Duration
+    if both is None:
+        low = 150 if least is None else least
+        high = (300 if least is None else 2 * _milliseconds("election_timeout_min", low, 150)) if most is None else most
+    elif isinstance(both, tuple | list):
+        if len(both) != 2:
+            raise ConfigError(f"election_timeout = {both!r}: must be one duration or (min, max) in ms; try (150, 300)")
+        low, high = both
+    else:
+        low = both
+        high = 2 * _milliseconds("election_timeout", both, 150)
+    low = low if least is None else least
+    high = high if most is None else most
+    return _milliseconds("election_timeout_min", low, 150), _milliseconds("election_timeout_max", high, 300)
+
+
+def _milliseconds(key: str, value: Any, good: float) -> float:
+    """Return a duration in ms. Raises ConfigError, naming `key` and proposing `good`."""
+    if isinstance(value, timedelta):
+        value = value / timedelta(milliseconds=1)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise ConfigError(f"{key} = {value!r}: must be a number of milliseconds or a timedelta; try {good:g}")
+    if not 0 < value <= 86_400_000:
+        raise ConfigError(f"{key} = {value!r} ms: must be more than 0 and at most a day; try {good:g}")
+    return float(value)
+
+
+def _count(name: str, value: Any) -> int:
+    """Return `value` if the attribute `name` can have it. Raises ConfigError."""
+    setting, good = SETTINGS[name], DEFAULTS[name]
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise ConfigError(f"{name} = {value!r}: must be a whole number of {setting.unit}; try {good}")
+    if value < setting.least:
+        raise ConfigError(f"{name} = {value} {setting.unit}: must be at least {setting.least}; try {good}")
+    return value
+
+
+def _format(value: Any) -> int:
+    """Return `value` if this program knows that format. Raises ConfigError."""
+    if isinstance(value, bool) or not isinstance(value, int) or not FORMAT_LOWEST <= value <= FORMAT_HIGHEST:
+        known = f"this program knows formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
+        raise ConfigError(f"format_highest = {value!r}: {known}; try {FORMAT_HIGHEST}")
+    return value
+
+
+def _check_switch(name: str, value: Any) -> None:
+    """Raise ConfigError unless `value` is true or false."""
+    if not isinstance(value, bool):
+        raise ConfigError(f"{name} = {value!r}: must be true or false; try true")
+
+
+_ATTRIBUTES: Final[dict[str, Any]] = get_type_hints(RaftConfig)
+
+SETTINGS: Final[dict[str, Setting]] = {
+    name: hint.__metadata__[0]
+    for name, hint in get_type_hints(RaftConfig, include_extras=True).items()
+    if hasattr(hint, "__metadata__")
+}
+"""The description of each attribute of RaftConfig that can be set."""
+
+DEFAULTS: Final[dict[str, Any]] = {
+    name: parameter.default for name, parameter in inspect.signature(RaftConfig).parameters.items()
+} | {"election_timeout_min": 150, "election_timeout_max": 300, "inflight_bytes_max": 2 * MEBIBYTE}
+"""The default of each argument of RaftConfig. Where it depends on others, the one that holds if none is given."""

@@ -1,0 +1,282 @@
+"""Configurations: the members of a group, and the entry since which they are (Raft §6; thesis §4.1, §4.3)."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, Introduction, PeerRefusal
+from aegis_replication.errors import UNDECODABLE, ProtocolError
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
+
+
+class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A note that an operator has set aside Raft's guarantees: what was acknowledged before may be lost."""
+
+    what: str  # "recovered": a lost majority was given up; "restored": it began from a backup
+    node: NodeId  # on which node's directory it was done
+    unix_ms: int
+    term: Term  # of the last entry that was there
+    index: LogIndex
+    detail: str  # for people
+
+
+INTERVENTIONS_KEPT = 8
+"""How many interventions a configuration remembers: the latest ones."""
+
+_FIELDS_ALWAYS_WRITTEN = 11
+"""Fields after `origin` are omitted while unset, since founders of two releases must encode the same first entry."""
+
+_WITH_ACCESS = 100
+"""Added to the format in the bytes of a configuration with access rules.
+
+A program that doesn't know them would skip the field and admit everybody. It stops at a format that it doesn't know.
+"""
+
+
+class Configuration(msgspec.Struct, frozen=True, array_like=True):
+    """The members of a group. On the wire and disk an array: later fields go to the end, with a default."""
+
+    voters: tuple[NodeId, ...] = ()
+    outgoing: tuple[NodeId, ...] = ()  # the old voters while a change is under way (joint consensus); else none
+    learners: tuple[NodeId, ...] = ()  # get entries, have no say
+    addresses: dict[NodeId, str] = {}  # where a member's peers reach it, "host:port", as far as told
+    incarnations: dict[NodeId, int] = {}  # which data directory a member has, once it was seen
+    # Learners that become voters once they have caught up, and in whose place: "" for nobody's.
+    promotions: dict[NodeId, NodeId] = {}
+    founders: tuple[NodeId, ...] = ()  # the voters of the first start, once they are no longer the same
+    lease_ms: int = 0  # for how long a voter that heard a leader votes for nobody else; 0: leases are off
+    interventions: tuple[Intervention, ...] = ()  # oldest first; every member knows of them, also those that came later
+    format: int = FORMAT_LOWEST  # of the frames that a leader writes behind this entry; only rises
+    origin: int = 0  # the first leader's directory: clusters that were begun apart differ in it, whatever their names
+    placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
+    access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
+    needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
+    removed: tuple[NodeId, ...] = ()  # former members that only an admin may add again; oldest first
+
+    @property
+    def members(self) -> frozenset[NodeId]:
+        """Voters of both halves, and learners."""
+        return frozenset((*self.voters, *self.outgoing, *self.learners))
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether a change is under way that needs a majority of both the new and the outgoing voters."""
+        return bool(self.outgoing)
+
+    def is_voter(self, node: NodeId) -> bool:
+        """Whether `node` has a vote in either half."""
+        return node in self.voters or node in self.outgoing
+
+    def requiring_lift(self) -> "Configuration":
+        """Return this configuration with `needs_lift` set, in a format that excludes programs without the lift."""
+        return msgspec.structs.replace(self, needs_lift=True, format=max(self.format, FORMAT_COORDINATION))
+
+    def encode(self) -> bytes:
+        """The payload of a CONFIGURATION entry; equal configurations give equal bytes on every node."""
+        stored = msgspec.structs.replace(self, format=self.format + _WITH_ACCESS) if self.access else self
+        fields = list(msgspec.structs.astuple(stored))
+        while len(fields) > _FIELDS_ALWAYS_WRITTEN and not fields[-1]:
+            fields.pop()
+        return _ENCODER.encode(fields)
+
+
+def make_configuration(
+    voters: Iterable[NodeId],
+    *,
+    outgoing: Iterable[NodeId] = (),
+    learners: Iterable[NodeId] = (),
+    addresses: Mapping[NodeId, str] | None = None,
+    incarnations: Mapping[NodeId, int] | None = None,
+    promotions: Mapping[NodeId, NodeId] | None = None,
+    founders: Iterable[NodeId] = (),
+    lease_ms: int = 0,
+    interventions: Iterable[Intervention] = (),
+    format: int = FORMAT_LOWEST,
+    origin: int = 0,
+    access: bytes = b"",
+    removed: Iterable[NodeId] = (),
+) -> Configuration:
+    """Make a configuration in canonical order, so that every node which is given the same members makes equal bytes."""
+    return Configuration(
+        tuple(sorted(set(voters))),
+        tuple(sorted(set(outgoing))),
+        tuple(sorted(set(learners))),
+        dict(sorted((addresses or {}).items())),
+        dict(sorted((incarnations or {}).items())),
+        dict(sorted((promotions or {}).items())),
+        tuple(sorted(set(founders))),
+        lease_ms,
+        tuple(interventions)[-INTERVENTIONS_KEPT:],
+        format,
+        origin,
+        access=access,
+        removed=tuple(removed),
+    )
+
+
+def decode_configuration(payload: bytes | memoryview) -> Configuration:
+    """Return the configuration in an entry's payload or a snapshot's head. Raises ProtocolError when it is none."""
+    try:
+        configuration: Configuration = _DECODER.decode(payload)
+        if configuration.access:
+            return msgspec.structs.replace(configuration, format=configuration.format - _WITH_ACCESS)
+        return configuration
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed configuration: {error}") from None
+
+
+_ENCODER: "msgspec.msgpack.Encoder" = msgspec.msgpack.Encoder(order="sorted")
+_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(Configuration)
+
+
+class ConfigurationStack:
+    """The configurations a replica may still need: the newest applied one and every later one in its log.
+
+    A configuration is in force as soon as it is appended, committed or not (thesis §4.1); so a truncated log must be
+    able to fall back, over several of them if need be.
+    """
+
+    __slots__ = ("_held", "current", "members")
+
+    def __init__(self, at: EntryId = NOTHING, configuration: Configuration | None = None) -> None:
+        # Oldest first, never empty; the first one is applied or comes with a snapshot and is never rolled back.
+        self._held: list[tuple[EntryId, Configuration]] = [(at, configuration or Configuration())]
+        # The configuration in force: the last one held. Kept at hand, as every entry needs it.
+        self.current: Configuration = self._held[0][1]
+        # The members of all configurations held: their messages are listened to.
+        self.members: frozenset[NodeId] = self.current.members
+
+    @property
+    def index(self) -> LogIndex:
+        """The index of the entry that holds the configuration in force; 0 before any."""
+        return self._held[-1][0].index
+
+    @property
+    def held(self) -> list[Configuration]:
+        """All of them, oldest first."""
+        return [configuration for _, configuration in self._held]
+
+    @property
+    def oldest(self) -> Configuration:
+        """The newest configuration that is applied: committed, and never rolled back."""
+        return self._held[0][1]
+
+    @property
+    def newest(self) -> EntryId:
+        """The entry that holds the configuration in force; NOTHING before any."""
+        return self._held[-1][0]
+
+    def may_vote(self, node: NodeId, committed: LogIndex = 0) -> bool:
+        """Whether `node` is a voter by a configuration that is in force, or may return: none before `committed` can."""
+        for at, configuration in reversed(self._held):
+            if configuration.is_voter(node):
+                return True
+            if at.index <= committed:
+                break
+        return False
+
+    def uncommitted(self, committed: LogIndex) -> int:
+        """How many of those held lie behind entry `committed`."""
+        return sum(at.index > committed for at, _ in self._held)
+
+    def before(self, index: LogIndex) -> Configuration:
+        """The configuration in force before the one of entry `index`; that one itself if nothing earlier is held."""
+        earlier = [configuration for at, configuration in self._held if at.index < index]
+        return earlier[-1] if earlier else self._held[0][1]
+
+    def knows(self, node: NodeId, incarnation: int) -> bool:
+        """Whether the newest configuration that has `node` means the data directory `incarnation`.
+
+        It does, too, if it came from a leader and names no directory: so a node is added whose directory isn't known. A
+        node that is being removed counts until that is applied: it may be the only one that holds the entry.
+        """
+        having = [configuration for configuration in self.held if node in configuration.members]
+        known = having[-1].incarnations.get(node) if having else None
+        return known == incarnation if known else self.index > 1 and bool(having)
+
+    def member_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return why the members of this group refuse `node`, which says `introduction` of itself, or None.
+
+        Whoever has a later configuration is listened to, also if it isn't a member here or is known with another
+        directory: so a replica that was away while others came, went or were added anew finds back. Later is what
+        stands later in a log (§5.4.1): what a leader wrote that was cut off is of an earlier term, at whatever index. A
+        removed node has an earlier one, a directory made anew has none. Whoever can't read what is written here is
+        refused in any case.
+        """
+        if introduction.format_highest < self.current.format:
+            return PeerRefusal(
+                Cause.FORMAT,
+                f"{node} knows formats up to {introduction.format_highest}, this group writes format "
+                f"{self.current.format}: start {node} with a program that knows it, and without a lower format_highest",
+            )
+        if self.current.access and not introduction.features & CHECKS_ACCESS:
+            return PeerRefusal(
+                Cause.FORMAT, f"this cluster has users, and the program of {node} would admit everybody: upgrade it"
+            )
+        if introduction.configuration > self.newest:
+            return None
+        known, incarnation = self.current.incarnations.get(node), introduction.incarnation
+        if known is not None and incarnation != known:
+            return PeerRefusal(
+                Cause.DIRECTORY,
+                f"{node} is known with data directory {known:016x}, this one is {incarnation:016x}: a directory made "
+                f"anew has forgotten its votes. Remove {node} and add it again (aegis node remove {node}), or give "
+                "the new node another name",
+            )
+        if self.members and node not in self.members:
+            named = ", ".join(sorted(self.members))
+            return PeerRefusal(
+                Cause.STRANGER,
+                f"{node} is not a member ({named}): check the peers on both nodes; if it was removed, stop it",
+            )
+        return None
+
+    def __len__(self) -> int:
+        """How many configurations are held."""
+        return len(self._held)
+
+    def at(self, index: LogIndex) -> tuple[EntryId, Configuration]:
+        """The configuration in force at applied entry `index`."""
+        for at, configuration in reversed(self._held):
+            if at.index <= index:
+                return at, configuration
+        raise AssertionError(f"no configuration is held for entry {index}, the oldest is from {self._held[0][0]}")
+
+    def push(self, at: EntryId, configuration: Configuration) -> None:
+        """Put `configuration` in force: its entry was appended at `at`."""
+        assert at.index > self.index, f"configuration {at} after one at {self.index}"
+        self._held.append((at, configuration))
+        self._refresh()
+
+    def roll_back(self, log: ReplicatedLog) -> bool:
+        """Go back before the configurations that `log` no longer holds; says whether there were any."""
+        count = len(self._held)
+        while len(self._held) > 1:
+            at = self._held[-1][0]
+            if at.index <= log.base.index or log.term_at(at.index) == at.term:
+                break
+            self._held.pop()
+        if len(self._held) == count:
+            return False
+        self._refresh()
+        return True
+
+    def forget_before(self, applied: LogIndex) -> None:
+        """Forget what was in force before the configuration at entry `applied`, which was applied."""
+        count = len(self._held)
+        while len(self._held) > 1 and self._held[1][0].index <= applied:
+            del self._held[0]
+        if len(self._held) != count:
+            self._refresh()
+
+    def reset(self, at: EntryId, configuration: Configuration) -> None:
+        """Start over from a snapshot's configuration."""
+        self._held = [(at, configuration)]
+        self._refresh()
+
+    def _refresh(self) -> None:
+        """Compute `current` and `members` anew."""
+        self.current = self._held[-1][1]
+        self.members = frozenset().union(*(configuration.members for _, configuration in self._held))

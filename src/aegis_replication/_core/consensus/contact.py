@@ -1,0 +1,93 @@
+"""How a leader knows that it still leads: rounds of contact, the reads that wait for them, and a lease (thesis §6.4).
+
+A round is one question to all followers, "am I still your leader?". Its number travels with every append, and each
+answer names the highest round that the follower has seen.
+"""
+
+from collections.abc import Mapping
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.leader_lease import NEVER, Lease
+from aegis_replication._core.consensus.messages import ReadIndexReply
+from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.quorum import jointly_committed
+from aegis_replication._core.consensus.reads import Question, ReadQueue
+from aegis_replication._core.consensus.replica_state import ReplicaState
+
+
+class Contact:
+    """The rounds, waiting reads and lease of one leader in one term."""
+
+    __slots__ = ("_matches", "_state", "first_own", "lease", "reads", "round", "rounds")
+
+    def __init__(self, state: ReplicaState, first_own: LogIndex, matches: Mapping[NodeId, LogIndex]) -> None:
+        self._state = state
+        # Index of this term's first entry, the no-op. Until it is committed nobody knows what a read would have to wait
+        # for (§8).
+        self.first_own = first_own
+        # Highest index known durable on each member, as Replication keeps it.
+        self._matches = matches
+        # The last round begun. Only rises; unique together with the term.
+        self.round = 0
+        # Highest round that each member has answered, this node included.
+        self.rounds: dict[NodeId, int] = {}
+        self.reads = ReadQueue()
+        self.lease = Lease()
+
+    def update_members(self, progress: Mapping[NodeId, Progress]) -> None:
+        """Count the answers of this node and of those that `progress` names, and nobody else's."""
+        self.rounds = {peer: each.round for peer, each in progress.items()}
+        self.rounds[self._state.node] = self.round
+
+    def begin_round(self) -> None:
+        """Begin a round. It asks with the next append to each follower; this node answers at once."""
+        self.round += 1
+        self.rounds[self._state.node] = self.round
+
+    def begin_round_if_needed(self, *, is_heartbeat_due: bool) -> bool:
+        """Begin a round for the reads that wait, or for the lease with every heartbeat; says whether one has begun."""
+        if not (is_heartbeat_due or self.reads.waiting):
+            return False
+        state = self._state
+        lease_ms = state.configurations.current.lease_ms
+        if state.log.committed < self.first_own or not (lease_ms or self.reads.waiting):
+            return False
+        self.begin_round()
+        self.reads.start(self.round, state.log.committed, state.now_ms)
+        if lease_ms:
+            self.lease.on_sent(self.round, state.now_ms)
+        return True
+
+    def confirm_reads(self) -> None:
+        """Release the reads whose round a majority has answered, and renew the lease with it."""
+        state = self._state
+        configuration = state.configurations.current
+        answered = jointly_committed(configuration.voters, configuration.outgoing, self.rounds)
+        for ticket, index in self.reads.confirm(answered):
+            if isinstance(ticket, Question):
+                state.reply(ticket.follower, ReadIndexReply(state.term, ticket.number, index))
+            else:
+                state.output.reads.append((ticket, index))
+        state.freshness.prove(*self.reads.proof)
+        if configuration.lease_ms:
+            # Only voters count whose disk holds the configuration that says so: any other forgets it when it restarts.
+            since = state.configurations.index
+            knowing = {node: round_ for node, round_ in self.rounds.items() if self._matches[node] >= since}
+            self.lease.on_answered(jointly_committed(configuration.voters, configuration.outgoing, knowing))
+
+    def read(self, ticket: int, *, by_lease: bool = True) -> None:
+        """Serve a read by the lease (§6.4.1); without one it waits for the next round (§6.4)."""
+        state = self._state
+        until_ms = self.lease_until_ms if by_lease else NEVER
+        if state.now_ms < until_ms:
+            state.output.leased_reads.append((ticket, state.log.committed, until_ms))
+        else:
+            self.reads.add(ticket)
+
+    @property
+    def lease_until_ms(self) -> float:
+        """Until when nobody else can lead, by this node's clock; in the past when that isn't known."""
+        state = self._state
+        if state.log.committed < self.first_own:
+            return NEVER
+        return self.lease.until_ms(state.configurations.current.lease_ms)

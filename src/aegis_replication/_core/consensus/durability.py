@@ -1,0 +1,179 @@
+"""Term, vote and log of a replica, and the promises that wait until these are durable.
+
+Figure 2 of the Raft paper calls them the persistent state, "updated on stable storage before responding". A vote, a
+vote request and an acknowledgement each say something about this node's disk. A replica that had said it, crashed and
+forgotten it could vote twice in one term, or lose an entry that a leader has counted.
+
+So every change is part of a numbered write, and a message that depends on it waits here until the host has reported
+that write as durable. Whatever stands in `Output.messages` may leave at once, so no host can get the order wrong.
+"""
+
+from collections import deque
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.messages import Message
+from aegis_replication._core.consensus.output import Output
+from aegis_replication.log import HardState, LogWrite, ReplicatedLog, SnapshotMeta
+
+
+class PersistentState:
+    """What a replica must not forget, the writes that make it durable, and the messages that wait for them."""
+
+    __slots__ = (
+        "_hard_state_write",
+        "_promises",
+        "_snapshot_point",
+        "_write_number",
+        "_writes",
+        "group",
+        "log",
+        "node",
+        "now_ms",
+        "origin",
+        "output",
+        "term",
+        "voted_for",
+    )
+
+    def __init__(self, node: NodeId, group: GroupId, now_ms: float, hard_state: HardState, log: ReplicatedLog) -> None:
+        self.node = node
+        self.group = group
+        self.now_ms = now_ms
+        # Latest term seen. Only rises. On disk before anything is said in it.
+        self.term: Term = hard_state.term
+        # Who got this node's vote in `term`. Cleared by a new term only. On disk before the vote is told.
+        self.voted_for: NodeId | None = hard_state.voted_for
+        # Which cluster the log is from, as Configuration.origin; 0: not known yet. Once known, it stays.
+        self.origin = hard_state.origin
+        self.log = log
+        # What this turn has brought so far. Raft.take_output hands it over and begins a new one.
+        self.output = Output()
+        # Number of the last write handed out.
+        self._write_number = 0
+        # Writes handed out and not yet durable, oldest first: (number, when).
+        self._writes: deque[tuple[int, float]] = deque()
+        # The write that holds the present term, vote and origin: the next one while they are still to be handed out;
+        # 0 once they are durable.
+        self._hard_state_write = 0
+        # Messages of this term that may leave once a write is durable: (its number, to whom, what).
+        self._promises: deque[tuple[int, NodeId, Message]] = deque()
+        # A snapshot point to be written: (meta, first entry to keep, whether nothing of the old log survives).
+        self._snapshot_point: tuple[SnapshotMeta, LogIndex, bool] | None = None
+
+    # --- changes ---
+
+    def enter_term(self, term: Term, vote: NodeId | None = None) -> None:
+        """Go to a later term, with a vote for nobody yet, or for `vote`.
+
+        Promises of the earlier term are dropped: whoever they were for has no use for them, and an acknowledgement
+        among them could help to commit, there, what this node is about to replace.
+        """
+        assert term > self.term, f"term would go from {self.term} to {term}"
+        self._promises.clear()
+        self.term = term
+        self.voted_for = vote
+        self._hard_state_write = self._write_number + 1
+
+    def vote_for(self, candidate: NodeId) -> None:
+        """Give this term's only vote (Figure 2, RequestVote)."""
+        assert self.voted_for in (None, candidate), f"second vote in term {self.term}: {self.voted_for}, {candidate}"
+        if self.voted_for is None:
+            self.voted_for = candidate
+            self._hard_state_write = self._write_number + 1
+
+    def set_origin(self, origin: int) -> None:
+        """Remember which cluster this log is from."""
+        self.origin = origin
+        self._hard_state_write = self._write_number + 1
+
+    def keep_snapshot(self, meta: SnapshotMeta, keep_from: LogIndex, *, reset: bool = False) -> None:
+        """Have it written that a durable snapshot stands for the log below `keep_from`; with `reset`, for all of it."""
+        if self._snapshot_point is not None:
+            reset = reset or self._snapshot_point[2]
+        self._snapshot_point = (meta, keep_from, reset)
+
+    # --- messages ---
+
+    def send(self, target: NodeId, message: Message) -> None:
+        """Send what doesn't depend on this node's disk."""
+        self.output.messages.append((target, message))
+
+    def reply(self, target: NodeId, message: Message) -> None:
+        """Send what relies on term and vote alone: at once if they are durable, else as soon as they are (§5.1)."""
+        self._send_after(self._hard_state_write, target, message)
+
+    def promise(self, target: NodeId, message: Message) -> None:
+        """Send what relies on all that this replica has taken so far, entries and snapshots too, once it is durable."""
+        number = self._hard_state_write
+        if self.log.has_unwritten or self._snapshot_point is not None:
+            number = self._write_number + 1
+        elif self._writes:
+            number = max(number, self._write_number)
+        self._send_after(number, target, message)
+
+    def _send_after(self, number: int, target: NodeId, message: Message) -> None:
+        """Send `message` once write `number` is durable (0: now).
+
+        If the same message waits last already, as it may while the disk is slow, it is sent once.
+        """
+        if not number:
+            self.output.messages.append((target, message))
+        elif not self._promises or self._promises[-1] != (number, target, message):
+            self._promises.append((number, target, message))
+
+    # --- writes ---
+
+    def take_write(self) -> LogWrite | None:
+        """Hand out all that is to be made durable and wasn't handed out yet, as one numbered write."""
+        log = self.log
+        next_number = self._write_number + 1
+        is_hard_state_new = self._hard_state_write == next_number
+        point = self._snapshot_point
+        if not (is_hard_state_new or point is not None or log.has_unwritten):
+            return None
+        self._write_number = next_number
+        self._writes.append((next_number, self.now_ms))
+        hard_state = HardState(self.term, self.voted_for, self.origin) if is_hard_state_new else None
+        entries = log.take_unwritten(next_number)
+        repairs = log.take_repairs(next_number) if log.damage.stages else ()
+        if point is None:
+            return LogWrite(self.group, next_number, hard_state, entries, repairs=repairs)
+        self._snapshot_point = None
+        meta, keep_from, reset = point
+        return LogWrite(self.group, next_number, hard_state, entries, keep_from, meta, reset, repairs)
+
+    def on_persisted(self, number: int) -> list[Message]:
+        """Send what waited for the writes up to `number`: they are durable. Returns the messages to this node."""
+        assert number <= self._write_number, (
+            f"write {number} is durable, the last one handed out is {self._write_number}"
+        )
+        writes = self._writes
+        while writes and writes[0][0] <= number:
+            writes.popleft()
+        self.log.on_written(number)
+        if self._hard_state_write and self._hard_state_write <= number:
+            self._hard_state_write = 0
+        to_self: list[Message] = []
+        promises = self._promises
+        while promises and promises[0][0] <= number:
+            _, target, message = promises.popleft()
+            if target == self.node:
+                to_self.append(message)
+            else:
+                self.output.messages.append((target, message))
+        return to_self
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write was handed out and isn't durable yet."""
+        return bool(self._writes)
+
+    @property
+    def is_term_durable(self) -> bool:
+        """Whether the disk holds the present term and vote."""
+        return not self._hard_state_write
+
+    @property
+    def unfinished_write_ms(self) -> float:
+        """For how long the oldest unfinished write has been on its way; 0 without one."""
+        return self.now_ms - self._writes[0][1] if self._writes else 0.0

@@ -1,0 +1,359 @@
+"""The follower: takes a leader's entries and snapshots, and answers candidates.
+
+(Raft Figure 2, "Followers" and AppendEntries; §5.2, §5.3, §7.)
+"""
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus import voting
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    ReadIndex,
+    ReadIndexReply,
+    RequestVote,
+    SnapshotReply,
+    TimeoutNow,
+)
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.role import Handler, Role
+from aegis_replication._core.consensus.transition import FOLLOWER, Transition, to_candidate, to_pre_candidate
+from aegis_replication.errors import ProtocolError
+from aegis_replication.log import Entry, EntryId, Kind, SnapshotMeta
+
+CONFIGURATION = int(Kind.CONFIGURATION)
+
+
+class Follower(Role):
+    """The role in which every replica begins. It asks to lead when it hears no leader (§5.2)."""
+
+    __slots__ = (
+        "_has_stood_back",
+        "acknowledged",
+        "asked",
+        "heard_ms",
+        "owes_acknowledgement",
+        "round",
+        "told_commit",
+        "verified",
+    )
+
+    name: ClassVar[str] = FOLLOWER
+
+    def __init__(self, state: ReplicaState, transition: Transition) -> None:
+        super().__init__(state, transition)
+        # When the leader of this term was last heard.
+        self.heard_ms = state.now_ms if transition.leader is not None else float("-inf")
+        # Highest index that this term's leader has shown to be as in its own log. Only rises.
+        self.verified: LogIndex = 0
+        # Highest round of this term seen. Only rises.
+        self.round = 0
+        # Highest `matched` told to this term's leader.
+        self.acknowledged: LogIndex = 0
+        # Whether there is more to acknowledge once it is durable.
+        self.owes_acknowledgement = False
+        # Reads that wait for this term's leader: by the number of the question, the read's ticket and when the question
+        # was sent first and last.
+        self.asked: dict[int, tuple[int, float, float]] = {}
+        # The highest entry that this term's leader has called committed, if this node hadn't committed it by then.
+        self.told_commit: LogIndex = 0
+        # Whether this node has left it to others to stand for election, because its own disk is full.
+        self._has_stood_back = False
+
+    # --- AppendEntries ---
+
+    def on_append_entries(self, source: NodeId, message: AppendEntries) -> None:
+        """Take a leader's entries, or its heartbeat (Figure 2, AppendEntries 2 to 5).
+
+        A heartbeat is answered at once, entries after the flush. If they bring a new round, or the disk is busy with
+        earlier entries, contact is told at once and the acknowledgement follows: a slow disk must not look like a lost
+        follower.
+        """
+        if not self._follow(source):
+            return
+        state = self.state
+        state.freshness.on_leader(message.term, message.commit)
+        log = state.log
+        entries = message.entries
+        is_new_round = message.round > self.round
+        if is_new_round:
+            self.round = message.round
+        has_previous = log.matches(message.previous)
+        has_room = not state.is_full or (state.reserve_room(entries) if has_previous else not self.verified)
+        if entries and (state.state_damage or not has_room):
+            # There is no room: these entries and those behind them are answered with contact alone. The leader tries
+            # again after a while. If it were told where the logs meet, it would try at once, for as long as this disk
+            # is full. So only a leader that doesn't know it yet is told: there may be room for what is lacking.
+            # A replica whose state is damaged takes no entries either. It can't lead, and would refuse its vote to
+            # whoever lacks them: if the leader lost them, nobody could lead any more.
+            self.told_commit = max(self.told_commit, message.commit)
+            self._acknowledge(source)
+            return
+        if not has_previous:
+            self._refuse(source, message.previous)
+            return
+        if not state.origin and message.previous.index:
+            state.note_origin()
+        if entries:
+            if not self._adopt(message):
+                return
+            verified = entries[-1].index
+        else:
+            verified = message.previous.index
+        if verified > self.verified:
+            self.verified = verified
+        # No further than what this leader has shown to match: what lies behind may be another leader's (Figure 2, 5).
+        if message.commit > log.committed:
+            self.told_commit = message.commit
+            log.commit_to(min(message.commit, self.verified))
+        self.owes_acknowledgement = log.durable < self.verified
+        if not entries or is_new_round or state.is_writing or log.durable >= verified:
+            self._acknowledge(source)
+
+    def on_persisted(self) -> None:
+        """Acknowledge what has become durable since the last acknowledgement."""
+        if not self.owes_acknowledgement:
+            return
+        log = self.state.log
+        self.owes_acknowledgement = log.durable < self.verified
+        if self.state.leader is not None and min(self.verified, log.durable) > self.acknowledged:
+            self._acknowledge(self.state.leader)
+
+    def _follow(self, leader: NodeId) -> bool:
+        """Note that this term's leader lives; False if another node leads it: a term has one leader (§5.2)."""
+        state = self.state
+        if state.leader != leader:
+            if state.leader is not None:
+                state.drop_message()
+                return False
+            state.leader = leader
+            state.note_change(f"heard from leader {leader}")
+        self.heard_ms = state.heard_ms = state.now_ms
+        self.deadline_ms = state.draw_election_deadline()
+        if self.asked:
+            self._ask_again()
+        return True
+
+    def _acknowledge(self, leader: NodeId) -> None:
+        """Tell `leader` the highest round seen, and how much of its log this disk holds."""
+        matched = min(self.verified, self.state.log.durable)
+        if matched > self.acknowledged:
+            self.acknowledged = matched
+        # `matched` is durable already, so nothing but the term may have to wait for the disk.
+        self.state.reply(leader, AppendReply(self.state.term, self.round, matched))
+
+    def _refuse(self, leader: NodeId, previous: EntryId) -> None:
+        """Tell `leader` where the logs might meet, as they don't at `previous`: whole terms are skipped (§5.3)."""
+        hint = self.state.log.last_at_most(previous.index, previous.term)
+        self.state.reply(leader, AppendReply(self.state.term, self.round, 0, previous.index, hint))
+
+    def _adopt(self, message: AppendEntries) -> bool:
+        """Take the entries, and the configurations among them. If they make no sense, take nothing and return False."""
+        state = self.state
+        log = state.log
+        try:
+            configurations = _check_entries(message.previous, message.entries, message.term)
+        except ProtocolError:
+            state.drop_message()
+            return False
+        for entry in message.entries:
+            if entry.index > log.committed:
+                break
+            if entry.index >= log.base.index and log.term_at(entry.index) != entry.term:
+                state.on_contradiction(entry.index, state.leader)
+                return False
+        state.contradiction = ""
+        if log.is_damaged:
+            for entry in message.entries:
+                if log.repair(entry):
+                    state.on_entry_repaired(entry.index, state.leader)
+        for _, configuration in configurations:
+            state.config.check_format(configuration.format, state.group)
+        last = log.last
+        log.adopt(message.previous, message.entries)
+        if log.term_at(last.index) != last.term:
+            state.note_change(f"its entries up to {last.term}:{last.index} gave way to those of leader {state.leader}")
+        stack = state.configurations
+        if len(stack) > 1:
+            stack.roll_back(log)
+        for at, configuration in configurations:
+            if at.index > stack.index:
+                stack.push(at, configuration)
+        return True
+
+    # --- InstallSnapshot ---
+
+    def on_install_snapshot(self, source: NodeId, message: InstallSnapshot) -> None:
+        """Have a chunk of the leader's snapshot stored, unless this log holds all that the snapshot stands for (§7)."""
+        if not self._follow(source):
+            return
+        state, meta = self.state, message.meta
+        if not _is_possible(meta, message.term):
+            state.drop_message()
+            return
+        state.config.check_format(decode_configuration(meta.configuration).format, state.group)
+        if state.log.term_at(meta.index) == meta.term:
+            # The same id means the same log up to there, and a snapshot holds committed entries only.
+            state.log.commit_to(meta.index)
+        log = state.log
+        is_held = meta.index <= log.committed and not (log.is_damaged and log.durable < meta.index)
+        if is_held and not (state.state_damage and meta.index >= state.applied_to):
+            self.on_installed(meta.id)
+        else:
+            state.output.received_chunks.append((source, message))
+
+    def on_chunk_stored(self, snapshot: EntryId, next_offset: int) -> None:
+        """Ask for the next chunk of the leader's snapshot, at `next_offset`."""
+        if self.state.leader is not None:
+            self.state.reply(self.state.leader, SnapshotReply(self.state.term, snapshot, next_offset))
+
+    def on_installed(self, snapshot: EntryId) -> None:
+        """Tell the leader that this log holds `snapshot` or starts at it, once that is durable."""
+        state = self.state
+        log = state.log
+        self.verified = max(self.verified, log.committed)
+        if state.leader is not None:
+            installed = min(log.committed, log.durable) if log.is_damaged else log.committed
+            state.promise(state.leader, SnapshotReply(state.term, snapshot, installed=installed))
+
+    # --- reads ---
+
+    def read(self, ticket: int) -> None:
+        """Ask the leader which entry the read of `ticket` has to wait for (thesis §6.4)."""
+        state = self.state
+        assert state.leader is not None, "a follower without a leader takes a read"
+        number = state.draw_read_number()
+        self.asked[number] = (ticket, state.now_ms, state.now_ms)
+        state.reply(state.leader, ReadIndex(state.term, number))
+
+    def _ask_again(self) -> None:
+        """Repeat unanswered questions, which may be lost. An answer to a number was made after its first question."""
+        state = self.state
+        assert state.leader is not None, "asks nobody"
+        least_ms = state.now_ms - 2 * state.config.heartbeat_interval_ms
+        for number, (ticket, first_ms, last_ms) in self.asked.items():
+            if last_ms <= least_ms:
+                self.asked[number] = (ticket, first_ms, state.now_ms)
+                state.reply(state.leader, ReadIndex(state.term, number))
+
+    def on_read_index_reply(self, source: NodeId, message: ReadIndexReply) -> None:
+        """Release the read that the leader has answered, to be served at the entry that the answer names."""
+        state = self.state
+        asked = self.asked.pop(message.number, None) if source == state.leader else None
+        if asked is None:
+            return  # an answer that came twice, or to a question from before a restart
+        ticket, first_ms, _ = asked
+        state.freshness.prove(first_ms, message.index)
+        state.output.reads.append((ticket, message.index))
+
+    def leave(self) -> str:
+        """Drop the reads that wait for this leader: whoever asked must ask again."""
+        return self._drop_reads()
+
+    def _drop_reads(self) -> str:
+        """Drop the reads that wait for this leader; returns how many, for the log line."""
+        count = len(self.asked)
+        self.state.output.lost_reads += [ticket for ticket, _, _ in self.asked.values()]
+        self.asked.clear()
+        return f"; {count} waiting {'read' if count == 1 else 'reads'} dropped" if count else ""
+
+    # --- elections ---
+
+    def on_request_vote(self, source: NodeId, message: RequestVote) -> None:
+        """Answer a candidate. If it gets the vote, it also gets the time to win (Figure 2, Followers)."""
+        state = self.state
+        if message.pre:
+            voting.answer_pre_vote(state, source, message, is_leader_fresh=self.has_fresh_leader())
+        elif voting.answer_vote(state, source, message):
+            self.deadline_ms = state.draw_election_deadline()
+
+    def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
+        """Start an election at once, without a pre-vote: the leader hands over (thesis §3.10)."""
+        state = self.state
+        if source != state.leader:
+            state.drop_message()
+            return None
+        if not voting.may_lead(state) or state.is_full:
+            state.send(source, message)  # it could take no writes: the leader is to go on at once
+            return None
+        return to_candidate(f"leader {source} handed over", force=True)
+
+    def on_deadline(self) -> Transition | None:
+        """Ask to lead: no leader was heard, and no vote given, for an election timeout (§5.2)."""
+        state = self.state
+        why = f"no word from leader {state.leader}" if state.leader is not None else "no leader in sight"
+        if voting.holds_votes(state):  # also from itself
+            self.deadline_ms = voting.draw_held_deadline(state)
+            return None
+        if not voting.may_lead(state):
+            self.deadline_ms = state.draw_election_deadline()
+            if state.leader is not None:
+                lost = self._drop_reads()
+                state.leader = None
+                state.note_change(why + lost)
+                self.owes_acknowledgement = False
+            return None
+        if state.is_full and not self._has_stood_back:
+            self._has_stood_back = True
+            self.deadline_ms = state.now_ms + state.config.election_timeout_max_ms
+            return None
+        return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
+
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """If the leader's connection has ended, ask early whether an election would be won. Start none without asking.
+
+        All who have lost the leader ask within a heartbeat interval, each in a slot of its own, so that the vote isn't
+        split.
+        """
+        state = self.state
+        if peer != state.leader:
+            return
+        self.heard_ms = float("-inf")
+        if state.config.pre_vote and voting.may_lead(state) and not state.is_full:
+            configuration = state.configuration
+            others = sorted({*configuration.voters, *configuration.outgoing, state.node} - {peer})
+            slot = (others.index(state.node) + state.random.random()) / len(others)
+            earliest_ms = max(state.now_ms, voting.votes_held_until_ms(state))
+            self.deadline_ms = min(self.deadline_ms, earliest_ms + slot * state.config.heartbeat_interval_ms)
+
+    def has_fresh_leader(self) -> bool:
+        """Whether the leader was heard within the minimum election timeout."""
+        return self.state.now_ms - self.heard_ms < self.state.config.election_timeout_min_ms
+
+    handlers: ClassVar[dict[type, Handler]] = {
+        AppendEntries: on_append_entries,
+        InstallSnapshot: on_install_snapshot,
+        RequestVote: on_request_vote,
+        TimeoutNow: on_timeout_now,
+        ReadIndexReply: on_read_index_reply,
+    }
+
+
+def _check_entries(previous: EntryId, entries: Sequence[Entry], term: int) -> list[tuple[EntryId, Configuration]]:
+    """Return the configurations among `entries`.
+
+    Raises ProtocolError unless the entries follow `previous` in the log of a leader of `term`.
+    """
+    configurations: list[tuple[EntryId, Configuration]] = []
+    last_term, index = previous
+    for entry in entries:
+        index += 1
+        if entry.index != index or not last_term <= entry.term <= term:
+            raise ProtocolError(f"entry {entry.id} where index {index} of terms {last_term} to {term} must follow")
+        last_term = entry.term
+        if entry.kind == CONFIGURATION:
+            configurations.append((entry.id, decode_configuration(entry.payload)))
+    return configurations
+
+
+def _is_possible(meta: SnapshotMeta, term: int) -> bool:
+    """Whether a leader of `term` can have such a snapshot."""
+    try:
+        decode_configuration(meta.configuration)
+    except ProtocolError:
+        return False
+    return 0 < meta.term <= term and 0 <= meta.configuration_index <= meta.index and meta.index > 0

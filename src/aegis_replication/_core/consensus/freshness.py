@@ -1,0 +1,72 @@
+"""How old the applied state of a replica can be, at the most, proved by this node's own clock (thesis §6.4).
+
+A proof says: every write that was acknowledged before `since_ms` is in the entries up to `index`. It is the answer to
+"which index must a read wait for" when the question was asked at `since_ms`; such a fact stays true for ever.
+"""
+
+from collections import deque
+from typing import Final
+
+from aegis_replication._base.ids import LogIndex, Term
+from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR, NEVER
+from aegis_replication.log import EntryId
+
+_PROOFS_MAX: Final = 64
+"""How many proofs wait for their entries to be applied; older ones are dropped."""
+
+
+class Freshness:
+    """The proofs of one replica that may still be the best one."""
+
+    __slots__ = ("_applied_since_ms", "_first_leader", "_may_show", "_proofs", "_started_at")
+
+    def __init__(self, started_at: LogIndex) -> None:
+        self._started_at = started_at  # where the log ended when this process began
+        # The first leader of this process: its term, and how far it had committed then.
+        self._first_leader: tuple[Term, LogIndex] | None = None
+        # Whether `may_show` has been true. It stays true, then.
+        self._may_show = False
+        # Proofs whose entries aren't applied yet, oldest first, both fields rising: (since_ms, index).
+        self._proofs: deque[tuple[float, LogIndex]] = deque(maxlen=_PROOFS_MAX)
+        # `since_ms` of the best proof whose entries are applied.
+        self._applied_since_ms = NEVER
+
+    def prove(self, since_ms: float, index: LogIndex) -> None:
+        """Add a proof that every write acknowledged before `since_ms` is in the entries up to `index`.
+
+        It is ignored if it says less than an earlier one.
+        """
+        proofs = self._proofs
+        if since_ms <= (proofs[-1][0] if proofs else self._applied_since_ms):
+            return
+        if proofs and proofs[-1][1] >= index:
+            proofs[-1] = (since_ms, proofs[-1][1])
+        else:
+            proofs.append((since_ms, index))
+
+    def until_ms(self, age_ms: float, applied: LogIndex) -> float:
+        """Until when the state at `applied` holds every write that was acknowledged more than `age_ms` before.
+
+        The node's own clock measures the age; a slow one makes it look younger, so that much is taken off.
+        """
+        proofs = self._proofs
+        while proofs and proofs[0][1] <= applied:
+            self._applied_since_ms = proofs.popleft()[0]
+        return self._applied_since_ms + age_ms * (1 - CLOCK_ERROR)
+
+    def on_leader(self, term: Term, committed: LogIndex) -> None:
+        """Note that `term` has a leader, which has committed so far. Only the first one of this process counts."""
+        if self._first_leader is None:
+            self._first_leader = (term, committed)
+
+    def may_show(self, applied: EntryId) -> bool:
+        """Whether the state at `applied` may be shown to readers who take any committed state.
+
+        A replica that has just started shows its last snapshot, which is older than what it showed before; a newcomer
+        shows the beginnings of its log. Both wait until they have applied all that their log held at their start, all
+        that the first leader had committed, and an entry of that leader's term: it follows everything committed before.
+        """
+        if not self._may_show and self._first_leader is not None:
+            term, committed = self._first_leader
+            self._may_show = applied.index >= max(self._started_at, committed) and applied.term >= term
+        return self._may_show

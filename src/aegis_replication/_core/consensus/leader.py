@@ -1,0 +1,438 @@
+"""The leader: takes proposals, commits what a majority holds, and decides when to stop leading.
+
+(Raft Figure 2, "Leaders"; §5.3, §5.4.2; thesis §6.2 for stepping down.) Its parts are `replication`, which copies the
+log, `contact`, which knows that this node still leads, `membership` and `handover`.
+"""
+
+from collections.abc import Callable
+from typing import ClassVar
+
+import msgspec
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
+from aegis_replication._core.consensus.contact import Contact
+from aegis_replication._core.consensus.leadership_transfer import Handover, Succession, best_target, check_target
+from aegis_replication._core.consensus.membership import Membership
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    ReadIndex,
+    RequestVote,
+    SnapshotReply,
+    TimeoutNow,
+)
+from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
+from aegis_replication._core.consensus.quorum import is_supported, jointly_committed
+from aegis_replication._core.consensus.reads import Question
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.replication import Replication
+from aegis_replication._core.consensus.role import Handler, Role
+from aegis_replication._core.consensus.transition import LEADER, Transition, to_follower
+from aegis_replication.errors import ChangePending, ChangeRefused, Overloaded
+from aegis_replication.log import Entry, Kind
+
+NO_OP, CONFIGURATION = int(Kind.NO_OP), int(Kind.CONFIGURATION)
+
+
+class Leader(Role):
+    """The role of the one replica in a term that may append new entries."""
+
+    __slots__ = (
+        "_heartbeats_ms",
+        "_is_heartbeat_due",
+        "_is_refused",
+        "_is_member_step_due",
+        "_succession",
+        "contact",
+        "first_own",
+        "handover",
+        "membership",
+        "replication",
+    )
+
+    name: ClassVar[str] = LEADER
+
+    def __init__(self, state: ReplicaState, transition: Transition) -> None:
+        super().__init__(state, transition)
+        self.deadline_ms = state.now_ms + state.config.heartbeat_interval_ms
+        # Index of this term's first entry: the no-op. Nothing before it commits by counting.
+        self.first_own: LogIndex = state.log.last_index + 1
+        self.replication = Replication(state)
+        self.contact = Contact(state, self.first_own, self.replication.matches)
+        self.membership = Membership(state, self.replication.progress, self.first_own)
+        # The attempt to hand over that is under way: no proposals meanwhile.
+        self.handover: Handover | None = None
+        self._succession = Succession(state, self.replication.progress)
+        self._is_heartbeat_due = False
+        # When the last two heartbeats were due and this node was awake to see it, the older one first.
+        self._heartbeats_ms = (state.now_ms, state.now_ms)
+        # Whether a configuration was committed, or a heartbeat has passed: then another configuration may be due.
+        self._is_member_step_due = False
+        # Whether a peer gives this leader no connection. Then a majority must be heard, whatever `check_quorum` says.
+        self._is_refused = False
+
+    def enter(self, transition: Transition) -> None:
+        """Begin the term with a no-op: what earlier terms left commits together with it (§5.4.2, §8)."""
+        self.state.leader = self.state.node
+        self.state.freshness.on_leader(self.state.term, self.state.log.committed)
+        self.state.note_origin()
+        self._update_members(self.first_own)
+        self.propose(NO_OP, b"")
+
+    def leave(self) -> str:
+        """Drop the reads that wait: whoever asked must ask again. Returns what is lost, for the log line."""
+        count = len(self.contact.reads)
+        return f"; {count} waiting {'read' if count == 1 else 'reads'} dropped" if count else ""
+
+    # --- proposals ---
+
+    def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:
+        """Append a new entry; it leaves for the followers with the next output (§5.3).
+
+        Raises Overloaded while this leader hands over, ChangePending for a configuration that may not begin yet.
+        """
+        state = self.state
+        if self.handover is not None:
+            raise Overloaded(f"the leader hands over to {self.handover.target}: propose again in a moment")
+        if kind != CONFIGURATION:
+            format = state.configurations.current.format
+            return state.log.append_new(state.term, kind, payload, count=count, stamp=stamp, format=format)
+        self._check_change()
+        return self._append(decode_configuration(payload))
+
+    def _append(self, configuration: Configuration) -> Entry:
+        """Append `configuration`, which is in force from then on (thesis §4.1)."""
+        state = self.state
+        format = state.configurations.current.format  # whoever doesn't know the new one can read that, and refuse
+        assert configuration.format >= format, f"from format {format} back to {configuration.format}"
+        entry = state.log.append_new(state.term, CONFIGURATION, configuration.encode(), format=format)
+        state.configurations.push(entry.id, configuration)
+        self.contact.lease.start_over(self.contact.round + 1)
+        self._update_members(entry.index)
+        return entry
+
+    def _update_members(self, next_index: LogIndex) -> None:
+        """Speak with the members of all configurations held. `next_index`: the next entry for newcomers."""
+        self.replication.update_members(next_index)
+        self.contact.update_members(self.replication.progress)
+
+    def on_members_forgotten(self) -> None:
+        """Part with those that only earlier configurations named: a later one was applied."""
+        self.replication.part_with_removed(self._told_commit, self.contact.round)
+        self.contact.update_members(self.replication.progress)
+
+    def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
+        """Append the first configuration on the way to `change`; None when it is so already (thesis §4.1)."""
+        if self.handover is not None:
+            raise ChangePending(f"the leader hands over to {self.handover.target}: ask again in a moment")
+        wanted = self.membership.decide(change, joint=joint)
+        return None if wanted is None else self._append(wanted)
+
+    def set_lease(self, lease_ms: int) -> Entry | None:
+        """Append a configuration with a lease of `lease_ms` (0: none); None when it is so already."""
+        self._check_change()
+        configuration = self.state.configuration
+        if configuration.lease_ms == lease_ms:
+            return None
+        return self._append(msgspec.structs.replace(configuration, lease_ms=lease_ms))
+
+    def change_access(self, change: Callable[[bytes], bytes]) -> None:
+        """Append a configuration with the access rules that `change` makes of the present ones, if they differ."""
+        self._check_change()
+        configuration = self.state.configuration
+        access = change(configuration.access)
+        if access != configuration.access:
+            if not configuration.access:
+                self.membership.check_enforce_access()
+            self._append(msgspec.structs.replace(configuration, access=access))
+
+    def _check_change(self) -> None:
+        """Raise ChangePending while no configuration may be appended."""
+        if self.handover is not None:
+            raise ChangePending(f"the leader hands over to {self.handover.target}: ask again in a moment")
+        refusal = self.membership.change_refusal()
+        if refusal:
+            raise ChangePending(f"one change at a time: {refusal}; ask again in a moment")
+
+    # --- what followers answer ---
+
+    def on_append_reply(self, source: NodeId, message: AppendReply) -> None:
+        """Take a follower's contact, acknowledgement or refusal (Figure 2, Leaders 3 and 4)."""
+        state, contact = self.state, self.contact
+        progress = self.replication.progress.get(source)
+        if progress is None or message.round > contact.round or message.matched > state.log.last_index:
+            state.drop_message()
+            return
+        progress.heard_ms = state.now_ms
+        if message.round > progress.round:
+            progress.round = contact.rounds[source] = message.round
+            if contact.reads.is_confirming:
+                contact.confirm_reads()
+        if message.refused:
+            self._on_refusal(source, progress, message)
+        elif progress.acknowledge(message.matched, state.now_ms):
+            self._on_match(source, progress)
+
+    def _on_refusal(self, source: NodeId, progress: Progress, message: AppendReply) -> None:
+        """Find out where the logs meet, and whether the follower has lost what it acknowledged."""
+        if message.refused <= progress.match:
+            self._check_for_loss(source, progress, message)
+        self.replication.on_refusal(progress, message)
+
+    def _check_for_loss(self, source: NodeId, progress: Progress, message: AppendReply) -> None:
+        """Find out whether a follower's disk has lost what it acknowledged, or an old refusal has come late.
+
+        The answer to a round that began after the acknowledgement tells. Without reads there is none, so one begins.
+        """
+        state, contact = self.state, self.contact
+        if message.round > progress.match_round:
+            progress.on_lost(message.refused, state.now_ms)
+            self.replication.matches[source] = 0
+            state.note_change(
+                f"{source} lacks entry {message.refused}, which it had acknowledged, and gets it again: its disk lost "
+                "it, or its directory is an older copy. What only it knew is gone, votes too",
+                is_alarming=True,
+            )
+        elif message.round == contact.round:
+            contact.begin_round()
+
+    def on_snapshot_reply(self, source: NodeId, message: SnapshotReply) -> None:
+        """Have a follower sent the next chunk, or note that it has the whole snapshot (§7)."""
+        state = self.state
+        progress = self.replication.progress.get(source)
+        if progress is None or message.installed > state.log.last_index:
+            state.drop_message()
+            return
+        progress.heard_ms = state.now_ms
+        if message.installed:
+            if progress.acknowledge(message.installed, state.now_ms):
+                self._on_match(source, progress)
+            if progress.mode is SNAPSHOT:
+                progress.start_replicating(state.now_ms)
+        elif progress.mode is SNAPSHOT:
+            progress.moved_ms = state.now_ms
+            state.output.chunk_replies.append((source, message))
+
+    def on_read_index(self, source: NodeId, message: ReadIndex) -> None:
+        """Take a follower's question as a read like any other; never by lease, so that it depends on no clock."""
+        self.contact.reads.add(Question(source, message.number))
+
+    def on_other_leader(self, source: NodeId, message: AppendEntries | InstallSnapshot) -> None:
+        """Drop what another leader of this term sends: a term has one, and it is this node (§5.2)."""
+        self.state.drop_message()
+
+    # --- committing ---
+
+    def on_persisted(self) -> None:
+        """Count this node's own acknowledgement, like any follower's, once its disk holds the entries (§10.2.1)."""
+        state, matches = self.state, self.replication.matches
+        durable = state.log.durable
+        if durable > matches[state.node]:
+            matches[state.node] = durable
+            self._commit()
+
+    def _on_match(self, source: NodeId, progress: Progress) -> None:
+        """Count what a follower has newly acknowledged."""
+        self.replication.matches[source], progress.match_round = progress.match, self.contact.round
+        if progress.mode is SNAPSHOT and progress.match >= self.state.log.base.index:
+            progress.start_replicating(self.state.now_ms)  # it has got by other means what the snapshot was for
+        if progress.match > self.state.log.committed:
+            self._commit()
+
+    def _commit(self) -> None:
+        """Commit what a majority holds durably, if it is of this term (§5.3, §5.4.2)."""
+        state = self.state
+        configuration = state.configurations.current
+        index = jointly_committed(configuration.voters, configuration.outgoing, self.replication.matches)
+        # Own term only: an older entry on a majority may still be overwritten (§5.4.2, Figure 8).
+        if index > state.log.committed and state.log.term_at(index) == state.term:
+            is_first = state.log.committed < self.first_own
+            if is_first or state.log.committed < state.configurations.index <= index:
+                self._is_member_step_due = True
+            state.log.commit_to(index)
+
+    @property
+    def _told_commit(self) -> LogIndex:
+        """The commit index that followers are told.
+
+        While this leader is being removed and has yet to name its successor, it keeps the removal to itself: whoever
+        has applied that doesn't listen to it any more.
+        """
+        state, handover = self.state, self.handover
+        if handover is None or not handover.is_last or handover.is_sent:
+            return state.log.committed
+        return min(state.log.committed, state.configurations.index - 1)
+
+    # --- what a turn sends ---
+
+    def before_output(self) -> Transition | None:
+        """Send what this turn has brought: new entries, a round for the reads that wait, a heartbeat that is due."""
+        contact = self.contact
+        if self._is_member_step_due and (transition := self._take_member_step()) is not None:
+            return transition
+        is_heartbeat_due = self._is_heartbeat_due
+        is_round_due = contact.begin_round_if_needed(is_heartbeat_due=is_heartbeat_due)
+        self._is_heartbeat_due = False
+        self.replication.send(
+            self._told_commit, contact.round, is_heartbeat_due=is_heartbeat_due, is_round_due=is_round_due
+        )
+        if is_round_due:
+            contact.confirm_reads()  # a single voter needs nobody else
+        if self.handover is not None:
+            self._send_handover(self.handover)
+        return None
+
+    def _take_member_step(self) -> Transition | None:
+        """Append the configuration that is due by itself, or stop leading if this node is no voter any more."""
+        self._is_member_step_due = False
+        state = self.state
+        if self.handover is not None:
+            return None
+        if self.membership.has_left_leader_out:
+            target = best_target(state, self.replication.progress)
+            if target is None:
+                return to_follower(None, "is no voter any more")
+            self._begin_handover(target, is_last=True)
+        elif (wanted := self.membership.next_step()) is not None:
+            self._append(wanted)
+        return None
+
+    # --- time ---
+
+    def on_deadline(self) -> Transition | None:
+        """Make a heartbeat due, unless this leader had better stop leading."""
+        state = self.state
+        if (why := self._reason_to_step_down()) is not None:
+            return to_follower(None, why)
+        if self.handover is not None and self._is_handover_over(self.handover):
+            if self.handover.is_last:
+                return to_follower(None, "is no voter any more")
+            self._succession.on_declined(self.handover.target)
+            self.handover = None
+        self._is_member_step_due = True
+        self.deadline_ms = self._next_heartbeat_ms()
+        self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
+        self._is_heartbeat_due = True
+        self.replication.on_heartbeat()
+        self._begin_handover_if_better()
+        return None
+
+    def _next_heartbeat_ms(self) -> float:
+        """Return when the next heartbeat is due. Those of a node's shards fall on one grid, and share their writes."""
+        state = self.state
+        interval_ms = state.config.heartbeat_interval_ms
+        if not state.configurations.current.placement:
+            return state.now_ms + interval_ms
+        return max((state.now_ms // interval_ms + 1) * interval_ms, state.now_ms + interval_ms / 4)
+
+    def _reason_to_step_down(self) -> str | None:
+        """Why this leader must not keep others from leading: it hears no majority, or its disk hangs (thesis §6.2)."""
+        state = self.state
+        if not self.replication.progress:
+            return None
+        # After a pause of this process what came meanwhile is still unread: the disk's answer, and those of followers.
+        asleep_ms = max(0.0, state.now_ms - self._heartbeats_ms[1] - 2 * state.config.heartbeat_interval_ms)
+        stuck_ms = state.unfinished_write_ms - asleep_ms
+        if stuck_ms > state.config.election_timeout_max_ms and not state.is_full:
+            return f"its disk has not finished a write for {stuck_ms:.0f} ms"
+        if not (state.config.check_quorum or self._is_refused):
+            return None
+        # Followers have had since the last heartbeat but one to answer.
+        least = min(state.now_ms - state.config.election_timeout_min_ms, self._heartbeats_ms[0])
+        heard = {peer for peer, progress in self.replication.progress.items() if progress.heard_ms > least}
+        configuration = state.configurations.current
+        if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):
+            return None
+        return f"no majority was heard for {state.config.election_timeout_min_ms:.0f} ms"
+
+    def on_refused(self) -> None:
+        """Step down from now on if no majority is heard, since a peer gives this leader no connection.
+
+        It may have been removed while it was cut off, and nobody will send it the entry that says so. One voice unseats
+        nobody: who is heard by a majority goes on leading.
+        """
+        self._is_refused = True
+
+    def has_fresh_leader(self) -> bool:
+        """Always: this node leads, and steps down by itself when nobody listens."""
+        return True
+
+    # --- connections and damaged members ---
+
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """Take what was on its way to `peer` for lost."""
+        self.replication.on_peer_disconnected(peer)
+
+    def on_member_behind(self, peer: NodeId) -> None:
+        """Have `peer` sent a snapshot: it asks for what this log has forgotten."""
+        self.replication.on_member_behind(peer)
+
+    # --- handing over (thesis §3.10) ---
+
+    def transfer(self, target: NodeId | None) -> None:
+        """Begin to hand over to `target`, or to the best there is. To this node, or again to the same: no change."""
+        state = self.state
+        if target == state.node:
+            return
+        if self.handover is not None:
+            if target in (None, self.handover.target):
+                return
+            raise ChangePending(f"the leader hands over to {self.handover.target} already: ask again in a moment")
+        if target is None:
+            target = best_target(state, self.replication.progress)
+            if target is None:
+                raise ChangeRefused(
+                    f"no other voter that wants to lead (priority above 0) gives a sign of life: {state.node} goes on"
+                )
+        check_target(state, self.replication.progress, target)
+        self._begin_handover(target)
+
+    def _begin_handover(self, target: NodeId, *, is_last: bool = False) -> None:
+        """Stop taking proposals, so that `target` can catch up."""
+        state = self.state
+        self.handover = Handover(target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last)
+
+    def _begin_handover_if_better(self) -> None:
+        """Hand over unasked if another node had better lead."""
+        if self.handover is None and not self.membership.change_refusal():
+            target = self._succession.choose()
+            if target is not None:
+                self._begin_handover(target)
+
+    def _send_handover(self, handover: Handover) -> None:
+        """Tell the target to stand for election as soon as it holds the whole log."""
+        state = self.state
+        if handover.may_send(self.replication.progress.get(handover.target), state.log.last_index):
+            handover.last_index = state.log.last_index
+            self.contact.lease.give_up()  # from now on another may lead at any time
+            state.send(handover.target, TimeoutNow(state.term))
+
+    def _is_handover_over(self, handover: Handover) -> bool:
+        """Whether it has taken too long, or the target can no longer lead."""
+        state = self.state
+        return state.now_ms >= handover.deadline_ms or handover.target not in state.configuration.voters
+
+    def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
+        """Go on leading at once: the target can't lead, and has sent the order back."""
+        handover = self.handover
+        if handover is None or not handover.is_sent or handover.target != source:
+            return None  # it comes late
+        if handover.is_last:
+            return to_follower(None, "is no voter any more")
+        self._succession.on_declined(source)
+        self.handover = None
+        self.state.note_change(f"{source} can't lead now, and says why in its log: {self.state.node} goes on leading")
+        return None
+
+    handlers: ClassVar[dict[type, Handler]] = {
+        AppendEntries: on_other_leader,
+        InstallSnapshot: on_other_leader,
+        AppendReply: on_append_reply,
+        SnapshotReply: on_snapshot_reply,
+        ReadIndex: on_read_index,
+        RequestVote: Role.on_request_vote,
+        TimeoutNow: on_timeout_now,
+    }

@@ -1,0 +1,135 @@
+"""Handing over leadership: the target catches up, then it is told to stand for election (thesis §3.10).
+
+All of this must take no longer than an election timeout.
+"""
+
+from collections.abc import Collection, Mapping
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication.errors import ChangeRefused, UnknownMember
+
+PAUSE = 10
+"""How many maximum election timeouts a leader waits, after it began to lead or failed to hand over, before it looks for
+a better one."""
+
+_DOUBLINGS_MAX = 6
+"""How often that pause is doubled at the most."""
+
+
+class Handover:
+    """One attempt to hand over. While it lasts the leader takes no proposals, so that the target can catch up."""
+
+    __slots__ = ("deadline_ms", "is_last", "last_index", "target")
+
+    def __init__(self, target: NodeId, deadline_ms: float, *, is_last: bool) -> None:
+        self.target = target
+        # When the attempt is given up: proposals wait, and a target that needs longer isn't the right one.
+        self.deadline_ms = deadline_ms
+        # Whether this leader is no voter any more. Then it stops leading even if the target doesn't take over.
+        self.is_last = is_last
+        # Where the log ended when TimeoutNow was sent; 0: not sent yet. Nothing is appended after it.
+        self.last_index: LogIndex = 0
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the target was told to stand for election. From then on another node may lead."""
+        return self.last_index > 0
+
+    def may_send(self, progress: Progress | None, last_index: LogIndex) -> bool:
+        """Whether to tell the target now: it holds the whole log, without which it would lose the election."""
+        return not self.is_sent and progress is not None and progress.match == last_index
+
+
+class Succession:
+    """Finds the voter that a leader hands over to unasked: one of higher priority, or any if its own disk is full."""
+
+    __slots__ = ("_declined", "_state", "_progress", "_settled_ms")
+
+    def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> None:
+        self._state, self._progress = state, progress
+        # Those that didn't take over while this leader's disk was full: perhaps theirs are, too.
+        self._declined: set[NodeId] = set()
+        # Since when there has been no reason to look for a better one.
+        self._settled_ms = state.now_ms
+
+    def on_declined(self, target: NodeId) -> None:
+        """Note that `target` hasn't taken over in time."""
+        self._declined.add(target)
+        self._settled_ms = self._state.now_ms
+
+    def choose(self) -> NodeId | None:
+        """Return the node that is to lead instead from now on; None: this leader."""
+        state = self._state
+        pause_ms = PAUSE * state.config.election_timeout_max_ms
+        settled_for_ms = state.now_ms - self._settled_ms
+        if state.is_full:
+            return self._with_room(settled_for_ms > pause_ms)
+        if settled_for_ms < pause_ms:
+            return None
+        target = better_target(state, self._progress)
+        if target is None:
+            return None
+        # The hand-over may fail, or not last, and writes wait meanwhile: so each one waits twice as long as the last.
+        tried = state.preferred.get(target, 0)
+        if settled_for_ms < pause_ms * 2 ** min(tried, _DOUBLINGS_MAX):
+            return None
+        state.preferred[target] = tried + 1
+        return target
+
+    def _with_room(self, is_settled: bool) -> NodeId | None:
+        """Return the next voter to try while this leader's disk is full, in the hope that its disk isn't.
+
+        None is tried again before all were tried and `is_settled`. So where every disk is full this leader goes on.
+        """
+        state = self._state
+        target = best_target(state, self._progress, without=self._declined)
+        if target is not None and self._progress[target].match == state.log.last_index:
+            return target
+        if is_settled:
+            self._declined.clear()
+            self._settled_ms = state.now_ms
+        return None
+
+
+def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], target: NodeId) -> None:
+    """Raise UnknownMember or ChangeRefused if `target` can't take over."""
+    configuration = state.configuration
+    if target not in configuration.voters:
+        what = "a learner: promote it first" if target in configuration.learners else "not a member"
+        raise UnknownMember(f"{target} is {what}: leadership goes to one of {', '.join(configuration.voters)}")
+    if state.priority_of(target) == 0:
+        raise ChangeRefused(f"{target} has priority 0 and never leads: name another node, or raise its priority")
+    if not _is_heard(state, progress.get(target)):
+        raise ChangeRefused(f"{target} gave no sign of life lately: name another node, or see why it doesn't answer")
+
+
+def best_target(
+    state: ReplicaState, progress: Mapping[NodeId, Progress], *, without: Collection[NodeId] = ()
+) -> NodeId | None:
+    """Return the voter that should lead if this node didn't: of the highest priority, then with the longest log."""
+    fit = [
+        (state.priority_of(node), progress[node].match, node)
+        for node in state.configuration.voters
+        if node in progress and node not in without and state.priority_of(node) > 0 and _is_heard(state, progress[node])
+    ]
+    return max(fit)[2] if fit else None
+
+
+def better_target(state: ReplicaState, progress: Mapping[NodeId, Progress]) -> NodeId | None:
+    """Return a voter of higher priority than this node that has caught up."""
+    fit = [
+        (state.priority_of(node), progress[node].match, node)
+        for node in state.configuration.voters
+        if node in progress
+        and state.priority_of(node) > state.config.priority
+        and progress[node].has_caught_up
+        and _is_heard(state, progress[node])
+    ]
+    return max(fit)[2] if fit else None
+
+
+def _is_heard(state: ReplicaState, progress: Progress | None) -> bool:
+    """Whether a member was heard within the minimum election timeout."""
+    return progress is not None and state.now_ms - progress.heard_ms < state.config.election_timeout_min_ms

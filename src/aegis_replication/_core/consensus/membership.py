@@ -1,0 +1,155 @@
+"""How a leader changes the members of its group, one step at a time (Raft §6; thesis §4.1 to §4.3)."""
+
+from collections.abc import Mapping
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.changes import (
+    MemberChange,
+    add_introductions,
+    apply_change,
+    leave_joint,
+    promote_learner,
+    raise_format,
+)
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
+from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, WouldLoseQuorum
+
+
+class Membership:
+    """Decides which configuration a leader may append next, on request or by itself. `Leader` appends it."""
+
+    __slots__ = ("_first_own", "_state", "_progress")
+
+    def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress], first_own: LogIndex) -> None:
+        self._state = state
+        self._progress = progress
+        self._first_own = first_own
+
+    def change_refusal(self) -> str:
+        """Why no change may begin yet; "" when one may.
+
+        Before an entry of the leader's own term is committed, an earlier leader's change may still be decided either
+        way, and two majorities may not overlap; the same while a change is not committed (thesis §4.1 and its
+        correction of 2015).
+        """
+        state = self._state
+        committed = state.log.committed
+        if committed < self._first_own:
+            return f"leader {state.node} is new and has committed nothing of term {state.term} yet"
+        if state.configurations.index > committed:
+            return f"the change at entry {state.configurations.index} is not committed yet"
+        if state.configuration.is_joint:
+            return "the change under way has committed its first half and not its second"
+        if not state.is_voter:
+            return f"leader {state.node} is no voter any more and hands over"
+        return ""
+
+    @property
+    def has_left_leader_out(self) -> bool:
+        """Whether it is committed that the leader is no voter any more, so that it steps down (thesis §4.2.2).
+
+        Before anything else that would be due: those who have applied its removal don't listen to it any more, so it
+        might never learn that a further change is committed.
+        """
+        state = self._state
+        committed = state.log.committed
+        is_settled = committed >= max(self._first_own, state.configurations.index)
+        return is_settled and not state.configuration.is_joint and not state.is_voter
+
+    def decide(self, change: MemberChange, *, joint: bool = False) -> Configuration | None:
+        """Return the configuration to append for `change`; None when it is so already.
+
+        Raises ChangePending or ChangeRefused.
+        """
+        refusal = self.change_refusal()
+        if refusal:
+            raise ChangePending(f"one change at a time: {refusal}; ask again in a moment")
+        now = self._state.configuration
+        wanted = apply_change(now, change, joint=joint)
+        if wanted is now:
+            return None
+        for node in sorted(set(wanted.voters) - set(now.voters)):
+            self._check_caught_up(node)
+        self._check_quorum(wanted)
+        self._check_pace(now, wanted)
+        return wanted
+
+    def check_enforce_access(self) -> None:
+        """Raise ChangeRefused unless every member says that it enforces access rules. One that is away may not."""
+        for node in sorted(self._state.configuration.members):
+            told = self._state.introductions.get(node)
+            if told is None:
+                raise ChangeRefused(f"{node} isn't connected, and must learn of the first user: start or remove it")
+            if not told.features & CHECKS_ACCESS:
+                raise ChangeRefused(f"{node} runs a program that knows no users: upgrade it first")
+
+    def next_step(self) -> Configuration | None:
+        """Return the configuration that is due by itself; None when there is none, or none may begin yet.
+
+        First the way out of a joint configuration, as soon as that is committed; then what members say of themselves;
+        then a newer format that all of them know; then a learner that has caught up and was to become a voter.
+        """
+        state = self._state
+        now, committed = state.configuration, state.log.committed
+        if committed < self._first_own or state.configurations.index > committed:
+            return None
+        if now.is_joint:
+            return leave_joint(now)
+        told = add_introductions(now, state.introductions, state.node)
+        if told is not now:
+            return told
+        newer = raise_format(now, state.introductions)
+        if newer is not now:
+            return newer
+        for node in now.promotions:
+            progress = self._progress.get(node)
+            if progress is not None and progress.has_caught_up:
+                wanted = promote_learner(now, node)
+                if not self._silent_majority(wanted):
+                    return wanted
+        return None
+
+    def _check_caught_up(self, node: NodeId) -> None:
+        """Raise LearnerLags unless `node` has caught up: as a voter it would hold back every commit (thesis §4.2.1)."""
+        progress = self._progress.get(node)
+        last_index = self._state.log.last_index
+        if progress is None or not progress.has_caught_up:
+            match = 0 if progress is None else progress.match
+            raise LearnerLags(
+                f"{node} holds {match:,} of {last_index:,} entries and isn't level yet: ask again when it has caught "
+                "up, or add it with promotion, which waits for that"
+            )
+
+    def _check_quorum(self, wanted: Configuration) -> None:
+        """Raise WouldLoseQuorum if too few voters of `wanted` give a sign of life."""
+        silent = self._silent_majority(wanted)
+        if silent:
+            raise WouldLoseQuorum(
+                f"{', '.join(silent)} gave no sign of life lately: no majority of {', '.join(wanted.voters)} would be "
+                "left to decide anything. Start what is down, or remove it first"
+            )
+
+    def _check_pace(self, now: Configuration, wanted: Configuration) -> None:
+        """Raise LearnerLags if every commit would wait for a voter that lags, and now doesn't."""
+        here = {node for node, progress in self._progress.items() if progress.has_caught_up} | {self._state.node}
+        if is_supported(now.voters, now.outgoing, here) and not is_supported(wanted.voters, wanted.outgoing, here):
+            raise LearnerLags(
+                f"{', '.join(sorted(set(wanted.voters) - here))} isn't level yet, and every write would wait for it: "
+                "ask again when it has caught up (aegis node list)"
+            )
+
+    def _silent_majority(self, wanted: Configuration) -> list[NodeId]:
+        """Return the voters that don't answer, if without them a half of `wanted` would have no majority; else none."""
+        state = self._state
+        least = state.now_ms - state.config.election_timeout_max_ms
+        heard = {state.node}
+        for node, progress in self._progress.items():
+            if progress.match and progress.heard_ms > least:  # a new leader takes all for present until it knows
+                heard.add(node)
+        if is_supported(wanted.voters, wanted.outgoing, heard):
+            return []
+        return sorted({*wanted.voters, *wanted.outgoing} - heard)

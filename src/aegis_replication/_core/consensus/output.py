@@ -1,0 +1,55 @@
+"""What one replica wants done next. The host takes it as one batch when it is ready for it."""
+
+import msgspec
+
+from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._core.consensus.messages import InstallSnapshot, Message, SnapshotReply
+from aegis_replication.log import Entry, LogWrite
+
+
+class RoleChange(msgspec.Struct, frozen=True):
+    """A replica's role, term or leader changed, or something else worth one line of the log."""
+
+    term: Term
+    role: str
+    leader: NodeId | None
+    why: str
+    is_alarming: bool = False  # somebody had better look at it
+
+
+class Output(msgspec.Struct):
+    """What one turn of a replica has brought. A replica fills it, and begins a new one when the host takes it.
+
+    All messages may leave at once: those that promise something about the disk were held back until it was true.
+    """
+
+    messages: list[tuple[NodeId, Message]] = []
+    write: LogWrite | None = None  # to be made durable, then Raft.on_persisted(write.number)
+    committed: list[Entry] = []  # the next entries to apply, in order: committed and durable here; never twice
+    reads: list[tuple[int, LogIndex]] = []  # confirmed read tickets: serve once applied >= index
+    # Followers that need the newest snapshot, or whose transfer stands still: named once per need.
+    snapshot_targets: list[NodeId] = []
+    # Members whose own snapshot is damaged, and how far the one must reach that they are sent: named again and again.
+    state_requests: list[tuple[NodeId, LogIndex]] = []
+    received_chunks: list[tuple[NodeId, InstallSnapshot]] = []  # of a leader's snapshot: have them stored
+    chunk_replies: list[tuple[NodeId, SnapshotReply]] = []  # followers that took a chunk and want the next one
+    changes: list[RoleChange] = []  # of role, term or leader: one log line each
+    # As `reads`, with the end of the lease: serve before that time by this node's clock, or ask a majority.
+    leased_reads: list[tuple[int, LogIndex, float]] = []
+    lost_reads: list[int] = []  # tickets that will never be confirmed: whoever waits must ask again
+
+    def __bool__(self) -> bool:
+        """Whether there is anything to do."""
+        return bool(
+            self.messages
+            or self.write
+            or self.committed
+            or self.reads
+            or self.snapshot_targets
+            or self.state_requests
+            or self.received_chunks
+            or self.chunk_replies
+            or self.changes
+            or self.leased_reads
+            or self.lost_reads
+        )

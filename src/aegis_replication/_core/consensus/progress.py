@@ -1,0 +1,186 @@
+"""What a leader knows of one follower (Raft Figure 2, "Volatile state on leaders"; thesis §10.2.1)."""
+
+from collections import deque
+from enum import Enum
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.peer_info import Introduction
+
+
+class Mode(Enum):
+    """How a leader sends its log to a follower."""
+
+    PROBE = "probe"  # one append at a time, to find out where the logs meet
+    REPLICATE = "replicate"  # the logs meet: appends follow each other without waiting for answers
+    SNAPSHOT = "snapshot"  # what the follower lacks is no longer in the log: it is sent a snapshot instead
+
+
+PROBE, REPLICATE, SNAPSHOT = Mode.PROBE, Mode.REPLICATE, Mode.SNAPSHOT
+
+
+class Progress:
+    """One follower as its leader sees it."""
+
+    __slots__ = (
+        "goal",
+        "goal_ms",
+        "has_caught_up",
+        "heard_ms",
+        "in_flight",
+        "in_flight_bytes",
+        "incarnation",
+        "is_probing",
+        "is_searching",
+        "lost",
+        "match",
+        "match_round",
+        "mode",
+        "moved_ms",
+        "next",
+        "owed_ms",
+        "patience_ms",
+        "round",
+    )
+
+    def __init__(self, next_index: LogIndex, now_ms: float) -> None:
+        self.mode = PROBE
+        # Highest index known durable on the follower. Only rises, unless its disk loses it. Invariant: match < next.
+        self.match: LogIndex = 0
+        # The leader's round when the follower had acknowledged `match`. An answer to a later round was given by a
+        # follower that held it.
+        self.match_round = 0
+        # How much the follower had acknowledged when it turned out to hold less; 0: that never happened.
+        self.lost: LogIndex = 0
+        # The next entry to send. In PROBE a guess, all else here is known.
+        self.next: LogIndex = next_index
+        # PROBE: whether an append is on its way. Cleared by its answer, or when that takes too long.
+        self.is_probing = False
+        # PROBE: whether the last append was refused, and the next may be, so that it carries no entries.
+        self.is_searching = False
+        # REPLICATE: appends sent and not acknowledged, oldest first: (last index, bytes).
+        self.in_flight: deque[tuple[LogIndex, int]] = deque()
+        self.in_flight_bytes = 0
+        # When the follower was heard last.
+        self.heard_ms = now_ms
+        # When the transfer last got on: an acknowledgement rose, a probe or the first append of a window left, a chunk
+        # of a snapshot was taken.
+        self.moved_ms = now_ms
+        # Since when the follower owes an acknowledgement for what was sent; None: it owes none.
+        self.owed_ms: float | None = None
+        # How long the next acknowledgement may take: twice as long as the last, and twice as long again after each that
+        # was given up. A slow link isn't one that loses packets.
+        self.patience_ms = 0.0
+        # Highest round that the follower has answered in this term. Only rises.
+        self.round = 0
+        # Incarnation of the follower's data directory, as the configuration has it; 0: not known yet.
+        self.incarnation = 0
+        # A round of catching up: where the log ended when it began, and when that was (thesis §4.2.1).
+        self.goal: LogIndex = next_index
+        self.goal_ms = now_ms
+        # Whether the last round of catching up took no longer than an election timeout: a commit that has to wait for
+        # this follower waits no longer than that.
+        self.has_caught_up = False
+
+    def is_of_another_directory(self, incarnation: int, told: Introduction | None) -> bool:
+        """Whether all this was acknowledged by another data directory than `incarnation` (0: not known yet).
+
+        `told` is what the follower said of itself on its present connection.
+        """
+        if incarnation and not self.incarnation:  # the configuration names it only now
+            return told is not None and told.incarnation not in (0, incarnation)
+        return self.incarnation not in (0, incarnation)
+
+    def check_catching_up(self, last_index: LogIndex, now_ms: float, patience_ms: float) -> None:
+        """Find out whether the follower has caught up. Called at each heartbeat.
+
+        If a round of catching up is complete, the next one begins (thesis §4.2.1).
+        """
+        is_in_time = now_ms - self.goal_ms <= patience_ms and now_ms - self.heard_ms <= patience_ms
+        if self.match >= self.goal:
+            self.has_caught_up = is_in_time
+            self.goal, self.goal_ms = last_index, now_ms
+        elif not is_in_time:
+            self.has_caught_up = False
+
+    def on_sent(self, last_index: LogIndex, size_bytes: int, now_ms: float) -> None:
+        """Note that an append with entries up to `last_index` has left."""
+        if self.owed_ms is None:
+            self.owed_ms = now_ms
+        if self.mode is PROBE:
+            self.is_probing = True
+            self.moved_ms = now_ms
+            return
+        if not self.in_flight:
+            self.moved_ms = now_ms
+        self.in_flight.append((last_index, size_bytes))
+        self.in_flight_bytes += size_bytes
+        self.next = last_index + 1
+
+    def acknowledge(self, matched: LogIndex, now_ms: float) -> bool:
+        """Note that everything up to `matched` is durable on the follower; says whether that is news.
+
+        An old acknowledgement changes nothing.
+        """
+        is_news = matched > self.match
+        if is_news:
+            self.match = matched
+            self.moved_ms = now_ms
+            if self.owed_ms is not None:
+                self.patience_ms = 2.0 * (now_ms - self.owed_ms)
+        if self.mode is REPLICATE:
+            in_flight = self.in_flight
+            while in_flight and in_flight[0][0] <= matched:
+                self.in_flight_bytes -= in_flight.popleft()[1]
+        elif self.mode is PROBE and (is_news or 0 < self.next - 1 <= matched):
+            self.start_replicating(now_ms)
+        if is_news:
+            self.owed_ms = now_ms if self.in_flight else None
+        if self.next <= matched:  # while a snapshot is on its way, too: an earlier append may be acknowledged then
+            self.next = matched + 1
+        return is_news
+
+    def on_lost(self, refused: LogIndex, now_ms: float) -> None:
+        """Ask again where the logs meet: the follower lacks entry `refused`, which it had acknowledged."""
+        self.lost, self.match = self.match, 0
+        self.start_probing(refused + 1, now_ms)
+
+    def has_reached(self, index: LogIndex) -> bool:
+        """Whether the follower needs no snapshot at `index`.
+
+        One that has acknowledged more may need it all the same, if it has lost that to damage: its mode says so.
+        """
+        return self.match >= index and self.mode is not SNAPSHOT
+
+    def has_lost_patience(self, now_ms: float, least_ms: float, most_ms: float) -> bool:
+        """Whether nothing has moved for so long that what is on its way must be taken for lost.
+
+        If so, the next answer may take twice as long, up to `most_ms`.
+        """
+        patience_ms = max(least_ms, self.patience_ms)
+        if now_ms - self.moved_ms < patience_ms:
+            return False
+        self.patience_ms = min(2.0 * patience_ms, most_ms)
+        return True
+
+    def start_probing(self, next_index: LogIndex, now_ms: float, *, is_searching: bool = False) -> None:
+        """Find out where the logs meet, from `next_index` on. What was on its way counts as lost."""
+        self._switch(PROBE, now_ms)
+        self.next = max(next_index, self.match + 1)
+        self.is_searching = is_searching
+
+    def start_replicating(self, now_ms: float) -> None:
+        """Send one append after the other from `match` on, where the logs meet."""
+        self._switch(REPLICATE, now_ms)
+        self.next = self.match + 1
+
+    def start_snapshot(self, now_ms: float) -> None:
+        """Send no entries until a snapshot has arrived: the log no longer holds what the follower lacks."""
+        self._switch(SNAPSHOT, now_ms)
+
+    def _switch(self, mode: Mode, now_ms: float) -> None:
+        """Change the mode; nothing is on its way in the new one."""
+        self.mode = mode
+        self.is_probing = self.is_searching = False
+        self.in_flight.clear()
+        self.in_flight_bytes = 0
+        self.moved_ms = now_ms

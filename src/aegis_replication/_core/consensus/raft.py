@@ -1,0 +1,383 @@
+"""Raft: one replica of one group, as values in and values out (Raft Figure 2, "Rules for Servers"; §5.1).
+
+Nothing here reads a clock, a socket or a file. The host calls `tick`, `step`, `propose` and `read`, then takes one
+`Output`; what promises something about this node's disk is in a later output, once `on_persisted` was called.
+"""
+
+from collections.abc import Callable
+from random import Random
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus import compaction, voting
+from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.candidate import Candidate, PreCandidate
+from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    Message,
+    RepairMessage,
+    RequestVote,
+    SnapshotReply,
+    VoteReply,
+)
+from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.recovery import is_new, make_first_entry, recover
+from aegis_replication._core.consensus.repair import Repair
+from aegis_replication._core.consensus.role import Role
+from aegis_replication._core.consensus.transition import FOLLOWER, Transition, to_follower
+from aegis_replication._core.consensus.view import ReplicaView
+from aegis_replication.errors import NotLeader
+from aegis_replication.log import Entry, EntryId, RecoveredGroup, SnapshotMeta
+
+_KINDS: tuple[type[Role], ...] = (Follower, PreCandidate, Candidate, Leader)
+ROLES = {kind.name: kind for kind in _KINDS}
+
+
+class Raft(ReplicaView):
+    """One replica of one group. What can be read of it is in ReplicaView."""
+
+    __slots__ = ("_first_configuration", "_ticket", "repair")
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        group: GroupId,
+        config: RaftConfig,
+        recovered: RecoveredGroup,
+        bootstrap: Configuration | None,
+        random: Random,
+        now_ms: float,
+        applied: LogIndex = 0,
+        state_damage: str = "",
+        founding: Founding | None = None,
+    ) -> None:
+        """Start as a follower with what the disk holds; an empty disk and `bootstrap` make the group's first entry.
+
+        That entry is (term 1, index 1, stamp 1) and the same bytes on every node, so it counts as held by all. A lone
+        founder makes it when `founding` lets it begin: members of an earlier cluster began with another one.
+        `applied` says how far the machine is, by a disk of its own; so far all is committed. `state_damage` says why it
+        doesn't show what the recovered snapshot holds. Raises StorageError when this can't be one replica's state.
+        """
+        state = recover(node, group, config, recovered, random, now_ms, applied, state_damage)
+        state.founding = founding
+        super().__init__(state, Follower(state, to_follower(None, "started")))
+        # Gets back whole what this node's disk has damaged.
+        self.repair = Repair(state)
+        # Ticket of the last read taken. Never used twice.
+        self._ticket = 0
+        # The configuration of the first entry, until that is made.
+        self._first_configuration = bootstrap if is_new(recovered) else None
+        if founding is None or not founding.is_alone:
+            self._make_first_entry()
+
+    def _make_first_entry(self) -> None:
+        """Begin the group with its first entry, unless a leader has sent one meanwhile."""
+        configuration, self._first_configuration = self._first_configuration, None
+        if configuration is not None and not self._state.log.last_index:
+            make_first_entry(self._state, configuration)
+
+    # --- input: time and peers ---
+
+    def tick(self, now_ms: float) -> None:
+        """Do what is due at `now_ms`. Comes before whatever else happened in the same turn."""
+        state = self._state
+        state.now_ms = max(state.now_ms, now_ms)
+        if state.founding is not None and not state.founding.is_over:
+            state.founding.tick(state.now_ms, state.config.election_timeout_max_ms)
+            if self._first_configuration is not None and state.founding.may_begin(state.now_ms):
+                self._make_first_entry()
+        if state.now_ms >= self._role.deadline_ms:
+            self._change_role(self._role.on_deadline())
+        if state.is_damaged:
+            self.repair.ask()
+
+    def step(self, source: NodeId, message: Message) -> None:
+        """Take a peer's message: first compare terms (Figure 2, "All Servers"), then let this role answer it.
+
+        A stranger's message and one that makes no sense are counted in `dropped`, and nothing else happens.
+        """
+        state = self._state
+        if source == state.node or state.is_stranger(source):
+            state.drop_message()
+            return
+        if message.term != state.term and not self._compare_terms(source, message):
+            return
+        self._deliver(source, message)
+
+    def on_introduction(self, node: NodeId, introduction: Introduction) -> None:
+        """Note what `node`, perhaps this one, says of itself on a connection that was let pass."""
+        state = self._state
+        state.introductions[node] = introduction
+        if state.is_damaged:
+            self.repair.ask_one(node)
+        if introduction.configuration > state.configurations.newest:  # also of a member: it may have been added anew
+            state.guests[node] = introduction.configuration
+
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """Take what was on its way to `peer` for lost: its connection ended. Who connects next may be another node."""
+        self._state.introductions.pop(peer, None)
+        self._change_role(self._role.on_peer_disconnected(peer))
+
+    def on_refused(self) -> None:
+        """Note that a peer has said who it is, and that it gives this node no connection."""
+        self._role.on_refused()
+
+    # --- input: the catalog, for a shard ---
+
+    def set_config(self, config: RaftConfig) -> None:
+        """Use other limits and timeouts from now on. A deadline that is already set stays."""
+        self._state.config = config
+
+    def listen_to_all(self) -> None:
+        """Take messages of all connected nodes: while this replica was away, all members may have changed."""
+        self._state.listens_to_all = True
+
+    def on_known_committed(self, entry: EntryId) -> None:
+        """Note that `entry` is committed: follow no leader of an earlier term, and elect nobody who lacks it.
+
+        An empty replica may take the place of one that this node has freed, and members that lag still count on that
+        one. With an entry at which the old replica was no member, the new one breaks none of its promises.
+        """
+        state = self._state
+        state.known_committed = max(state.known_committed, entry)
+        if entry.term > state.term:
+            self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
+
+    def stand_soon(self, delay_ms: float) -> None:
+        """Stand for election within `delay_ms` if no leader is known: the group is new, and clients wait for it."""
+        if isinstance(self._role, Follower) and self._state.leader is None:
+            self._role.deadline_ms = min(self._role.deadline_ms, self._state.now_ms + delay_ms)
+
+    # --- input: proposals and reads ---
+
+    def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:
+        """Append an entry and return it; it leaves for the followers with the next output. Raises NotLeader."""
+        return self._leader_role().propose(kind, payload, count=count, stamp=stamp)
+
+    def propose_change(self, change: MemberChange, *, joint: bool = False) -> Entry | None:
+        """Begin a change of members; returns the entry it starts with, or None when it is so already.
+
+        A change of one voter takes one step, of more (or with `joint`) two, the second by itself. Raises NotLeader,
+        ChangePending, ChangeRefused, InvalidArgument.
+        """
+        return self._leader_role().propose_change(change, joint=joint)
+
+    def set_lease(self, lease_ms: int) -> Entry | None:
+        """Have a lease of `lease_ms` (0: none) from now on; None when it is so. Raises NotLeader, ChangePending."""
+        return self._leader_role().set_lease(lease_ms)
+
+    def change_access(self, change: Callable[[bytes], bytes]) -> None:
+        """Replace the access rules by what `change` makes of them. Raises NotLeader, ChangePending, ChangeRefused."""
+        self._leader_role().change_access(change)
+
+    def transfer(self, target: NodeId | None = None) -> None:
+        """Hand leadership over to `target`, or to the best there is; it is done when this replica no longer leads.
+
+        Proposals are refused meanwhile. Given up after an election timeout. Raises NotLeader or ChangeRefused.
+        """
+        self._leader_role().transfer(target)
+
+    def read(self) -> int:
+        """Take a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.
+
+        While this leader has a lease, the ticket is in `Output.leased_reads`, to be served before the lease ends. A
+        leader that stops leading drops its reads, which the change of role says.
+        """
+        self._ticket += 1
+        self._leader_role().contact.read(self._ticket, by_lease=True)
+        return self._ticket
+
+    def read_by_round(self) -> int:
+        """Take a read that a majority confirms, whatever lease there is, and return its ticket. Raises NotLeader."""
+        self._ticket += 1
+        self._leader_role().contact.read(self._ticket, by_lease=False)
+        return self._ticket
+
+    def ask_leader(self) -> int:
+        """Take a read on any replica and return its ticket: a follower asks its leader which entry to wait for.
+
+        Raises NotLeader if no leader is known. A follower that loses its leader names its reads in `Output.lost_reads`.
+        """
+        if not isinstance(self._role, Follower) or self._state.leader is None:
+            return self.read()
+        self._ticket += 1
+        self._role.read(self._ticket)
+        return self._ticket
+
+    def _leader_role(self) -> Leader:
+        """This replica's role as leader. Raises NotLeader."""
+        role = self._role
+        if not isinstance(role, Leader):
+            raise NotLeader(self._state.group, self._state.leader)
+        return role
+
+    # --- input: this node's disk ---
+
+    def on_persisted(self, number: int) -> None:
+        """Note that write `number`, and all before it, are durable."""
+        for message in self._state.on_persisted(number):
+            self._deliver(self._state.node, message)
+        self._change_role(self._role.on_persisted())
+
+    def on_room_changed(self, room_bytes: int | None) -> None:
+        """Note that this node's disk is full and takes `room_bytes` of entries more; None: it isn't full."""
+        self._state.room_bytes = room_bytes
+
+    def on_snapshot_saved(self, meta: SnapshotMeta, keep_entries_from: LogIndex) -> None:
+        """Forget the log below `keep_entries_from`: this replica's own snapshot is durable."""
+        compaction.compact(self._state, meta, keep_entries_from)
+
+    def on_snapshot_stored(self, source: NodeId, snapshot: EntryId, next_offset: int) -> None:
+        """Ask for the next chunk, at `next_offset`: the one that came from `source` was stored, or refused."""
+        role = self._role
+        if isinstance(role, Follower) and source == self._state.leader:
+            role.on_chunk_stored(snapshot, next_offset)
+
+    def on_snapshot_installed(self, source: NodeId, meta: SnapshotMeta) -> bool:
+        """Begin the log after a leader's snapshot, which is complete and durable here.
+
+        Says whether the machine's state is to be replaced by it.
+        """
+        state = self._state
+        if compaction.is_contradicted(state.log, meta):
+            state.on_contradiction(meta.index, source)
+            return False
+        is_news = compaction.install(state, source, meta)
+        if isinstance(self._role, Follower) and source == state.leader:
+            self._role.on_installed(meta.id)
+        return is_news
+
+    # --- input: this node's machine ---
+
+    def wait_for_state(self) -> None:
+        """Vote and keep the log, but lead only after `go_on`: the state that the log begins after is being loaded."""
+        self._stand_back("loads its state")
+
+    def go_on(self) -> None:
+        """Lead again if elected: the machine can apply what is committed."""
+        self._state.is_halted = False
+
+    def halt(self, why: str, *, since: str = "can't apply what is committed") -> None:
+        """Lead no more until `go_on`, mostly since the machine can apply nothing more; vote, and keep the log, as ever.
+
+        Operators are told `why`, and the callers of a leader that it steps down `since` something is so.
+        """
+        self._stand_back(since)
+        self._state.note_change(why, is_alarming=True)
+
+    def _stand_back(self, why: str) -> None:
+        """Leave it to others to lead. A candidate stops too: it could win the election that it has begun."""
+        self._state.is_halted = True
+        if not isinstance(self._role, Follower):
+            self._change_role(to_follower(None, why))
+
+    def on_state_damaged(self, what: str) -> None:
+        """Wait for a leader's snapshot: the state that the log begins after can't be read."""
+        self._state.on_state_damaged(what)
+
+    # --- output ---
+
+    def take_output(self) -> Output:
+        """Return, once, what is to be done now: messages, a write, entries to apply, reads to serve."""
+        state = self._state
+        if isinstance(self._role, Leader):
+            self._change_role(self._role.before_output())
+        output = state.output
+        output.write = state.take_write()
+        log = state.log
+        # Only what is durable here as well: a state must not know more than its own log after a crash.
+        ready = min(log.committed, log.durable)
+        if ready > state.applied_to and not state.state_damage:
+            output.committed = log.slice(state.applied_to + 1, ready + 1)
+            state.applied_to = ready
+            if len(state.configurations) > 1:
+                state.forget_configurations(ready)
+                state.forget_strangers()
+                if isinstance(self._role, Leader):
+                    self._role.on_members_forgotten()
+        state.output = Output()
+        return output
+
+    # --- rules for all servers ---
+
+    def _compare_terms(self, source: NodeId, message: Message) -> bool:
+        """Adopt a later term, answer an earlier one; says whether the role is to have the message (§5.1)."""
+        state = self._state
+        if isinstance(message, RepairMessage):
+            return True  # the same in every term
+        if message.term < state.term:
+            self._answer_earlier_term(source, message)
+            return False
+        leader = None
+        if isinstance(message, RequestVote):
+            if message.pre:
+                return True  # it names a term, nobody has entered it
+            if not message.force and (
+                voting.holds_votes(state) or (state.config.check_quorum and self._role.has_fresh_leader())
+            ):
+                return False  # whoever doesn't hear our leader must not unseat it (§6); a leader may have a lease
+        elif isinstance(message, VoteReply):
+            if message.pre and message.granted:
+                return True  # it names the term that was asked for, nobody has entered it
+        elif isinstance(message, AppendEntries | InstallSnapshot):
+            leader = source
+        # Later terms are adopted, which is not yet a vote for anybody.
+        self._change_role(to_follower(leader, f"{source} is in term {message.term}"), term=message.term)
+        return True
+
+    def _answer_earlier_term(self, source: NodeId, message: Message) -> None:
+        """Tell a peer that asks in an earlier term of the later one. Its answers are of no use (§5.1).
+
+        A pre-vote and an append too are answered: else a candidate or a leader that was cut off would never learn.
+        """
+        state = self._state
+        if isinstance(message, RequestVote):
+            state.reply(source, VoteReply(state.term, False, message.pre))
+        elif isinstance(message, AppendEntries):
+            state.reply(source, AppendReply(state.term, 0))
+        elif isinstance(message, InstallSnapshot):
+            state.reply(source, SnapshotReply(state.term, message.meta.id))
+
+    def _deliver(self, source: NodeId, message: Message) -> None:
+        """Let this role answer a message of its own term. One that it has no handler for may be part of a repair."""
+        handler = self._role.handlers.get(type(message))
+        if handler is None:
+            self.repair.step(self._role, source, message)
+            return
+        transition = handler(self._role, source, message)
+        if transition is not None:
+            self._change_role(transition)
+            if transition.redeliver:
+                self._deliver(source, message)
+
+    def _change_role(self, transition: Transition | None, *, term: Term = 0) -> None:
+        """Take the role that `transition` asks for, and first enter `term` if that is a later one.
+
+        The new role may ask for another one at once. None: the role stays.
+        """
+        state = self._state
+        while transition is not None:
+            old = self._role
+            before = (state.role_name, state.term, state.leader)
+            lost = old.leave()
+            if term > state.term:
+                state.enter_term(term)
+            state.leader = transition.leader
+            role = ROLES[transition.role](state, transition)
+            if isinstance(old, Follower) and transition.role == FOLLOWER and transition.leader is None:
+                # Only a leader or a vote given buys time (Figure 2, Followers), not somebody's later term.
+                role.deadline_ms = old.deadline_ms
+            self._role = role
+            state.role_name = role.name
+            next_transition = role.enter(transition)
+            if before != (state.role_name, state.term, state.leader):
+                state.note_change(transition.why + lost)
+            transition = next_transition

@@ -1,0 +1,166 @@
+"""Repair of what a replica's disk has damaged (Protocol-aware recovery, Alagappan et al., FAST'18).
+
+The disk still tells the id of each damaged entry, so the replica votes by its log as ever. It does not stand for
+election, acknowledges and applies nothing from the first damaged entry on, and asks the others for exactly those
+entries. Whoever holds one whole sends it, in any role and in any term: the same id is the same entry everywhere (Log
+Matching, §5.3).
+
+When the snapshot is damaged that the log begins after, the log still knows all that a vote is about: term and vote,
+each entry's id, and the members. So the replica votes as ever. It does not stand for election, takes and applies
+nothing, and waits for a leader's snapshot that reaches as far.
+"""
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.messages import EntriesLacked, EntriesWanted, EntryFound, Loss, Message
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.role import Role
+from aegis_replication.log import EntryId
+
+ASKED_AT_ONCE = 32
+"""How many damaged entries one message asks for: the first ones."""
+
+FORMAT_NEEDED = 2
+"""Programs that don't know this format don't know these messages either, and end a connection that brings one."""
+
+_CANNOT_BE_ASKED = (
+    f"can't be asked for what is damaged without format {FORMAT_NEEDED}: upgrade there, or take format_highest away"
+)
+
+
+class Repair:
+    """The repair of one replica: what it has asked for, and which members can't help."""
+
+    __slots__ = ("_asked_ms", "_lacking", "_state", "_too_old")
+
+    def __init__(self, state: ReplicaState) -> None:
+        self._state = state
+        # When all were asked last.
+        self._asked_ms = float("-inf")
+        # The members that can't help with a loss, by what they said last.
+        self._lacking: dict[Loss, set[NodeId]] = {}
+        # Members whose program is too old to be asked, once a line about it was logged.
+        self._too_old: set[NodeId] = set()
+
+    @property
+    def repaired(self) -> int:
+        """How many damaged entries have come back whole."""
+        return self._state.repaired
+
+    @property
+    def damaged(self) -> int:
+        """How many entries aren't whole on this disk yet."""
+        return len(self._state.log.damage.stages)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether this disk lacks anything that it is to hold."""
+        return self._state.is_damaged
+
+    @property
+    def lacks_state(self) -> bool:
+        """Whether the state is damaged that the log begins after. Until a leader sends another, nothing is applied."""
+        return bool(self._state.state_damage)
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether the state is damaged and there is no other voter that could ever lead and send its own."""
+        state = self._state
+        voters = {voter for each in state.configurations.held for voter in (*each.voters, *each.outgoing)}
+        return self.lacks_state and voters <= {state.node}
+
+    def _losses(self) -> list[Loss]:
+        """What is damaged and nobody has sent yet: first the state, then entries."""
+        state = self._state
+        losses = [Loss.of_entry(entry) for entry in state.log.missing()]
+        if state.state_damage:
+            last_applied = EntryId(state.log.term_at(state.applied_to) or 0, state.applied_to)
+            losses.insert(0, Loss.of_state(last_applied))
+        return losses
+
+    def ask(self) -> None:
+        """Ask all other members again for what is missing, two heartbeats after the last time."""
+        state = self._state
+        if state.is_damaged and state.now_ms - self._asked_ms >= 2 * state.config.heartbeat_interval_ms:
+            self._asked_ms = state.now_ms
+            for peer in self._others():
+                self.ask_one(peer)
+
+    def ask_one(self, peer: NodeId) -> None:
+        """Ask `peer` for what is missing, if it is there and its program knows the question."""
+        state, told = self._state, self._state.introductions.get(peer)
+        losses = self._losses()
+        if not losses or told is None or peer not in self._others():
+            return
+        if told.format_highest >= FORMAT_NEEDED:
+            state.send(peer, EntriesWanted(tuple(losses[:ASKED_AT_ONCE])))
+        elif peer not in self._too_old:
+            self._too_old.add(peer)
+            state.note_change(f"{peer} {_CANNOT_BE_ASKED}")
+
+    def _others(self) -> list[NodeId]:
+        """The other members, and the leader if it isn't one yet as far as this node knows."""
+        state = self._state
+        return sorted({*state.configurations.members, state.leader or state.node} - {state.node})
+
+    def step(self, role: Role, source: NodeId, message: Message) -> None:
+        """Take a message that belongs to a repair, this node's or another's. Role and term make no difference."""
+        if isinstance(message, EntriesWanted):
+            _send_whole(role, source, message)
+        elif isinstance(message, EntriesLacked):
+            self._on_lacked(source, message)
+        elif isinstance(message, EntryFound) and self._state.log.repair(message.entry):
+            self._state.on_entry_repaired(message.entry.index, source)
+
+    def _on_lacked(self, source: NodeId, message: EntriesLacked) -> None:
+        """Note that `source` can't help now. It is asked again all the same: it may hold the entries later."""
+        losses = self._losses()
+        for loss in message.wanted:
+            if loss in losses:
+                self._lacking.setdefault(loss, set()).add(source)
+
+    def describe(self) -> str:
+        """Say what is damaged and who could help, or why no leader can help at all; "" when all is well."""
+        if not self._state.is_damaged:
+            return self._state.contradiction
+        losses = self._losses()
+        if not losses:
+            return "what was damaged on this disk has come whole, and is being written"
+        first, more = losses[0], f" (and {len(losses) - 1} more)" if len(losses) > 1 else ""
+        said = f"{'the state up to entry' if first.is_state else 'entry'} {first.index}{more} is damaged on this disk"
+        others, lacking = self._others(), self._lacking.get(first, set())
+        if not others:
+            return f"{said}, and there is no other member that could hold it"
+        if lacking.issuperset(others):
+            return f"{said}: waiting for {', '.join(others)}, of which none holds it whole now"
+        silent = [other for other in others if other not in lacking]
+        without = f"; {', '.join(sorted(lacking))} can't help" if lacking else ""
+        told = self._state.introductions
+        old = [other for other in silent if other in told and told[other].format_highest < FORMAT_NEEDED]
+        until = f"; {', '.join(old)} {_CANNOT_BE_ASKED}" if old else ""
+        return f"{said}: waiting for {', '.join(silent)}{without}{until}"
+
+
+def _send_whole(role: Role, source: NodeId, message: EntriesWanted) -> None:
+    """Send `source`, whose disk is damaged, the entries that are whole here, as much as fits one append.
+
+    A lost state it gets from whoever leads, as soon as somebody does. Only a node that has lost its own says that it
+    can't help.
+    """
+    state = role.state
+    log, left_bytes, lacked = state.log, state.config.append_bytes_max, []
+    for loss in message.wanted:
+        if loss.is_state and not state.state_damage:
+            if log.term_at(loss.index) == loss.entry.term:
+                log.commit_to(loss.index)  # the same id is the same log up to there, and a snapshot was made of it
+            state.output.state_requests.append((source, loss.index))
+            role.on_member_behind(source)
+        elif loss.is_state or not log.has_whole(loss.entry):
+            lacked.append(loss)
+        elif left_bytes > 0:
+            entry = log.get(loss.index)
+            left_bytes -= len(entry.frame)
+            state.send(source, EntryFound(entry))
+    if any(loss.index < log.first for loss in lacked):
+        role.on_member_behind(source)
+    if lacked:
+        state.send(source, EntriesLacked(tuple(lacked)))

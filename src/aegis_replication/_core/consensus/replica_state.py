@@ -1,0 +1,222 @@
+"""What every replica holds, whatever its role (Raft Figure 2, "State": persistent and volatile on all servers)."""
+
+from collections.abc import Sequence
+from random import Random
+from typing import Final
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
+from aegis_replication._core.consensus.durability import PersistentState
+from aegis_replication._core.consensus.freshness import Freshness
+from aegis_replication._core.consensus.leader_lease import NEVER
+from aegis_replication._core.consensus.output import RoleChange
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.transition import FOLLOWER
+from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
+
+RECORD_BYTES: Final = 64
+"""What an entry takes in the log beside its frame, at the most."""
+
+
+class ReplicaState(PersistentState):
+    """The persistent state, and beside it all that outlives a role and is forgotten when the process ends."""
+
+    __slots__ = (
+        "applied_to",
+        "config",
+        "configurations",
+        "contradiction",
+        "dropped",
+        "founding",
+        "freshness",
+        "guests",
+        "heard_ms",
+        "introductions",
+        "is_halted",
+        "known_committed",
+        "leader",
+        "listens_to_all",
+        "preferred",
+        "random",
+        "repaired",
+        "role_name",
+        "room_bytes",
+        "started_ms",
+        "state_damage",
+    )
+
+    def __init__(
+        self,
+        node: NodeId,
+        group: GroupId,
+        config: RaftConfig,
+        random: Random,
+        now_ms: float,
+        *,
+        hard_state: HardState,
+        log: ReplicatedLog,
+        configurations: ConfigurationStack,
+    ) -> None:
+        super().__init__(node, group, now_ms, hard_state, log)
+        self.config = config
+        self.random = random
+        self.configurations = configurations
+        # Highest index handed out for applying. Only rises. Invariant: applied_to <= committed, durable.
+        self.applied_to: LogIndex = log.committed
+        # Whose appends this node takes in the present term; itself while it leads.
+        self.leader: NodeId | None = None
+        self.role_name = FOLLOWER
+        # When this process began: what it had promised to leaders before, it has forgotten.
+        self.started_ms = now_ms
+        # When any leader was heard last, whichever role and term this node has now.
+        self.heard_ms = NEVER
+        # How old what is applied here can be.
+        self.freshness = Freshness(log.last_index)
+        # How often this node, leading, has handed over to each node because that has a higher priority.
+        self.preferred: dict[NodeId, int] = {}
+        # What each node said of itself when it connected last, this one included.
+        self.introductions: dict[NodeId, Introduction] = {}
+        # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
+        self.guests: dict[NodeId, EntryId] = {}
+        # Whether another group says who belongs to the cluster, so that no node is a stranger here.
+        self.listens_to_all = False
+        # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
+        self.known_committed = NOTHING
+        # What the node of a new directory has to know before it begins a cluster; None: the directory isn't new.
+        self.founding: Founding | None = None
+        # Messages from peers that made no sense and were dropped.
+        self.dropped = 0
+        # What is wrong with the snapshot, on this disk, that the log begins after; "" while nothing is. Until a leader
+        # has sent another one, nothing is applied.
+        self.state_damage = ""
+        # How many damaged entries have come back whole.
+        self.repaired = 0
+        # Why this node can follow nobody: what is committed here is not what its leader has; "" while it can.
+        self.contradiction = ""
+        # Whether the machine can apply nothing: its state is still being loaded, or this program lacks a command.
+        self.is_halted = False
+        # How many bytes of entries this node's full disk still takes; None: it isn't full.
+        self.room_bytes: int | None = None
+
+    # --- members and other nodes ---
+
+    @property
+    def configuration(self) -> Configuration:
+        """The configuration in force."""
+        return self.configurations.current
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this node has a vote by the configuration in force."""
+        return self.configurations.current.is_voter(self.node)
+
+    def priority_of(self, node: NodeId) -> int:
+        """How much `node` wants to lead, as it said itself; 1, as most have, if it didn't."""
+        told = self.introductions.get(node)
+        return 1 if told is None else told.priority
+
+    def is_stranger(self, node: NodeId) -> bool:
+        """Whether messages of `node` are dropped: it is no member and no guest.
+
+        A replica that knows no configuration listens to all whom its host lets in.
+        """
+        stack = self.configurations
+        members = stack.members
+        if node in members or not members or self.listens_to_all:
+            return False
+        return self.guests.get(node, NOTHING) <= stack.newest
+
+    def forget_strangers(self) -> None:
+        """Forget what nodes said of themselves that have left: another node may be added under the same name."""
+        for node in [node for node in self.introductions if self.is_stranger(node) and node != self.node]:
+            del self.introductions[node]
+
+    def forget_configurations(self, applied: LogIndex) -> None:
+        """Forget the configurations that the one in force at `applied` has replaced."""
+        self.configurations.forget_before(applied)
+        self.note_origin()
+
+    def note_origin(self) -> None:
+        """Remember which cluster this log is from, if that isn't known yet: the leader's, whose log it begins to share.
+
+        An applied configuration says it only where the leader doesn't: old entries may be from before a recovery.
+        """
+        told = self.introductions.get(self.leader or "")
+        origin = 0 if told is None else told.origin or self.configurations.oldest.origin
+        if origin and not self.origin:
+            self.set_origin(origin)
+
+    def drop_message(self) -> None:
+        """Count a peer's message that makes no sense. Nothing else is done about it."""
+        self.dropped += 1
+
+    # --- time ---
+
+    def draw_election_deadline(self) -> float:
+        """When to stop waiting for a leader: drawn anew at each call, evenly from the configured range (§5.2)."""
+        config = self.config
+        low = config.election_timeout_min_ms
+        return self.now_ms + low + (config.election_timeout_max_ms - low) * self.random.random()
+
+    def draw_read_number(self) -> int:
+        """A number for a question to the leader that no other question ever had (62 random bits)."""
+        return self.random.getrandbits(62)
+
+    # --- what is wrong with this node's disk ---
+
+    @property
+    def is_full(self) -> bool:
+        """Whether this node's disk is full. Then it leads only if nobody else does, and takes few entries more."""
+        return self.room_bytes is not None
+
+    def reserve_room(self, entries: Sequence[Entry]) -> bool:
+        """Reserve room on the disk for those of `entries` that aren't held yet; False if there isn't enough."""
+        if self.room_bytes is None:
+            return True
+        log = self.log
+        new = [len(entry.frame) + RECORD_BYTES for entry in entries if log.term_at(entry.index) != entry.term]
+        if sum(new) > self.room_bytes:
+            return False
+        self.room_bytes -= sum(new)
+        return True
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether this disk lacks an entry's payload, or the state that its log begins after."""
+        return self.log.is_damaged or bool(self.state_damage)
+
+    def on_state_damaged(self, damage: str) -> None:
+        """Apply nothing until a leader has sent a snapshot: the one that the log begins after is damaged."""
+        self.state_damage = damage
+        self.note_change(f"{damage}: waiting for a leader's snapshot, not standing for election")
+
+    def on_state_replaced(self, index: LogIndex, source: NodeId) -> None:
+        """Go on applying after `index`: the machine becomes the state there, which came from `source`."""
+        self.applied_to = index
+        if self.state_damage:
+            self.state_damage = ""
+            self.note_change(f"the state, damaged here, came whole from {source}, up to entry {index}")
+
+    def on_entry_repaired(self, index: LogIndex, source: NodeId | None) -> None:
+        """Count damaged entry `index`, which came whole from `source`. It is repaired once it is durable."""
+        self.repaired += 1
+        missing = self.log.missing()
+        self.note_change(f"entry {index}, damaged here, came whole from {source}; {len(missing)} are missing")
+
+    def on_contradiction(self, index: LogIndex, source: NodeId | None) -> None:
+        """Take nothing from `source`: the entry that it leads with at `index` isn't the one committed here."""
+        self.drop_message()
+        if not self.contradiction:
+            self.contradiction = (
+                f"its committed entry {index} isn't the one that {source} leads with: its directory is from before a "
+                "recovery, or of another cluster. Remove the node, and add it again with an empty directory"
+            )
+            self.note_change(self.contradiction)
+
+    # --- the host's log ---
+
+    def note_change(self, why: str, *, is_alarming: bool = False) -> None:
+        """Have a line logged: of a change of role, term or leader, or of whatever else an operator should know."""
+        self.output.changes.append(RoleChange(self.term, self.role_name, self.leader, why, is_alarming))

@@ -1,0 +1,188 @@
+"""How a leader copies its log to the other members (Raft §5.3, §7; thesis §10.2.1).
+
+Appends follow each other without waiting for answers, as far as a follower's window allows. Whatever may be lost on the
+way is sent again, and whoever lacks what the log has forgotten needs a snapshot.
+"""
+
+from typing import Final
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.consensus.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication.log import NOTHING, Entry, EntryId
+
+SNAPSHOT_PATIENCE: Final = 10
+"""For how many maximum election timeouts a snapshot, or entries over the slowest link, may stand still before they are
+taken for lost."""
+
+
+class Replication:
+    """How far each other member has got, and what it is sent next."""
+
+    __slots__ = ("_state", "matches", "progress")
+
+    def __init__(self, state: ReplicaState) -> None:
+        self._state = state
+        # What is known of each other member. Invariant: its keys are the members of all configurations held but this
+        # node: one that is being removed gets entries until its removal is applied.
+        self.progress: dict[NodeId, Progress] = {}
+        # Highest index known durable on each member, this node included: what a majority is counted by.
+        self.matches: dict[NodeId, LogIndex] = {}
+
+    # --- members ---
+
+    def update_members(self, next_index: LogIndex) -> None:
+        """Follow a change of the configurations held. Newcomers are first asked for what precedes `next_index`."""
+        state = self._state
+        self._forget(self.progress.keys() - state.configurations.members)
+        configuration = state.configuration
+        for peer in sorted(state.configurations.members - {state.node}):
+            progress = self.progress.get(peer)
+            incarnation = configuration.incarnations.get(peer, 0)
+            if progress is not None and peer not in configuration.members:
+                continue  # it is leaving, and gets what is left to say
+            # Under another data directory it holds nothing of what it acknowledged.
+            if progress is None or progress.is_of_another_directory(incarnation, state.introductions.get(peer)):
+                progress = self.progress[peer] = Progress(next_index, state.now_ms)
+                self.matches[peer] = 0
+            progress.incarnation = incarnation
+        self.matches[state.node] = state.log.durable
+
+    def part_with_removed(self, commit: LogIndex, round_: int) -> None:
+        """Forget members that have left, after a last heartbeat by which they learn of it."""
+        removed = self.progress.keys() - self._state.configurations.members
+        for peer in sorted(removed):
+            self._send_heartbeat(peer, self.progress[peer], commit, round_)
+        self._forget(removed)
+
+    def _forget(self, peers: set[NodeId]) -> None:
+        """Keep nothing of `peers`."""
+        for peer in peers:
+            del self.progress[peer], self.matches[peer]
+
+    # --- what followers are sent ---
+
+    def send(self, commit: LogIndex, round_: int, *, is_heartbeat_due: bool, is_round_due: bool) -> None:
+        """Send each follower its new entries, and a heartbeat if one is due or no entries tell it of a new round.
+
+        `commit` and `round_` are the commit index and the round that all of them are told.
+        """
+        last_index = self._state.log.last_index
+        for peer, progress in self.progress.items():
+            is_sent = progress.next <= last_index and self._send_entries(peer, progress, commit, round_)
+            if is_heartbeat_due or (is_round_due and not is_sent):
+                self._send_heartbeat(peer, progress, commit, round_)
+
+    def _send_entries(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> bool:
+        """Send entries to a follower as far as its window allows; says whether any append has left."""
+        state = self._state
+        log, config = state.log, state.config
+        is_sent = False
+        while progress.next <= log.last_index:
+            mode = progress.mode
+            if mode is REPLICATE:
+                if progress.in_flight_bytes >= config.inflight_bytes_max:
+                    break
+            elif mode is SNAPSHOT or progress.is_probing:
+                break
+            if progress.next < log.first:
+                self._request_snapshot(peer, progress)
+                break
+            previous = EntryId(log.term_at(progress.next - 1) or 0, progress.next - 1)
+            entries: tuple[Entry, ...] = ()
+            if not progress.is_searching:
+                entries = tuple(
+                    log.since(
+                        progress.next, bytes_max=config.append_bytes_max, commands_max=config.max_entries_per_request
+                    )
+                )
+            state.send(peer, AppendEntries(state.term, previous, commit, round_, entries))
+            is_sent = True
+            size_bytes = sum([len(entry.frame) for entry in entries])
+            progress.on_sent(previous.index + len(entries), size_bytes, state.now_ms)
+        return is_sent
+
+    def _send_heartbeat(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> None:
+        """Send an empty append after `progress.match`, so that it matches even if it overtakes entries on the way."""
+        state = self._state
+        term = state.log.term_at(progress.match)
+        previous = NOTHING if term is None else EntryId(term, progress.match)
+        state.send(peer, AppendEntries(state.term, previous, commit, round_))
+
+    def _request_snapshot(self, peer: NodeId, progress: Progress) -> None:
+        """Have `peer` sent a snapshot, if it is there to take one: what it lacks is gone from the log (§7)."""
+        if self.is_heard(progress):
+            progress.start_snapshot(self._state.now_ms)
+            self._state.output.snapshot_targets.append(peer)
+
+    def on_member_behind(self, peer: NodeId) -> None:
+        """Have `peer` sent a snapshot: its disk is damaged, and it asks for what this log has forgotten."""
+        if (progress := self.progress.get(peer)) is not None and progress.mode is not SNAPSHOT:
+            self._request_snapshot(peer, progress)
+
+    # --- what may be lost ---
+
+    def on_refusal(self, progress: Progress, message: AppendReply) -> None:
+        """Go back to where the logs might meet: they don't at the refused entry. Whole terms are skipped (§5.3)."""
+        state = self._state
+        log = state.log
+        refused, hint = message.refused, message.hint
+        is_stale = refused <= progress.match or progress.mode is SNAPSHOT
+        if is_stale or (progress.mode is PROBE and refused != progress.next - 1):
+            return
+        if hint.index > refused or refused > log.last_index:
+            state.drop_message()
+            return
+        meeting = log.last_at_most(hint.index, hint.term)
+        if hint.index < log.base.index or meeting.index >= refused:
+            # Before the log's start: the next attempt to send entries finds that a snapshot is needed.
+            progress.start_probing(log.base.index, state.now_ms)
+        else:
+            is_searching = meeting != hint and meeting.index > 0
+            progress.start_probing(meeting.index + 1, state.now_ms, is_searching=is_searching)
+
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """Take what was on its way to `peer` for lost, and ask where its log ends once it is heard again."""
+        if (progress := self.progress.get(peer)) is not None:
+            progress.start_probing(progress.match + 1, self._state.now_ms)
+            progress.is_probing, progress.patience_ms, progress.owed_ms = True, 0.0, None
+
+    def on_heartbeat(self) -> None:
+        """Give up what has been on its way for too long, and find out who has caught up."""
+        state = self._state
+        for peer, progress in self.progress.items():
+            self._give_up_lost(peer, progress)
+            progress.check_catching_up(state.log.last_index, state.now_ms, state.config.election_timeout_min_ms)
+
+    def _give_up_lost(self, peer: NodeId, progress: Progress) -> None:
+        """Take what was on its way to a follower for lost, if nothing has come of it for long."""
+        state = self._state
+        config = state.config
+        most_ms = SNAPSHOT_PATIENCE * config.election_timeout_max_ms
+        if progress.mode is PROBE:
+            # The follower is there and doesn't answer: question or answer was lost, or the link is slow.
+            # One whose disk is damaged or full takes no entries for a while, and is asked again soon.
+            if progress.heard_ms > progress.moved_ms and progress.has_lost_patience(
+                state.now_ms, config.heartbeat_interval_ms, config.election_timeout_max_ms
+            ):
+                progress.is_probing = progress.is_searching = False
+        elif progress.mode is REPLICATE:
+            if progress.in_flight and progress.has_lost_patience(state.now_ms, config.election_timeout_min_ms, most_ms):
+                progress.start_probing(progress.match + 1, state.now_ms)
+        elif state.now_ms - progress.moved_ms >= most_ms:
+            if not self.is_heard(progress):
+                progress.start_probing(progress.match + 1, state.now_ms)
+            else:
+                progress.moved_ms = state.now_ms
+                state.output.snapshot_targets.append(peer)
+
+    # --- who is there ---
+
+    def is_heard(self, progress: Progress) -> bool:
+        """Whether the follower was heard within the maximum election timeout."""
+        return self._state.now_ms - progress.heard_ms < self._state.config.election_timeout_max_ms
+
+    def heard_matches(self) -> dict[NodeId, LogIndex]:
+        """How far each follower is that was heard lately."""
+        return {peer: progress.match for peer, progress in self.progress.items() if self.is_heard(progress)}

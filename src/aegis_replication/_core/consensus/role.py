@@ -1,0 +1,65 @@
+"""The base of the four roles: a deadline, and a table of the messages that a role answers."""
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus import voting
+from aegis_replication._core.consensus.messages import RequestVote
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.transition import Transition
+
+Handler = Callable[[Any, NodeId, Any], Transition | None]
+"""Answers one type of message: gets the role, who sent the message, and the message."""
+
+
+class Role:
+    """One role of one replica in one term. It ends when the replica takes another."""
+
+    __slots__ = ("deadline_ms", "state")
+
+    name: ClassVar[str]
+    handlers: ClassVar[dict[type, Handler]]  # by type of message
+
+    def __init__(self, state: ReplicaState, transition: Transition) -> None:
+        self.state = state
+        # When on_deadline is due.
+        self.deadline_ms = state.draw_election_deadline()
+
+    def enter(self, transition: Transition) -> Transition | None:
+        """Do what this role begins with. Called once it is the replica's role."""
+        return None
+
+    def leave(self) -> str:
+        """Give up what this role can't finish; returns what is lost by it, for the log line."""
+        return ""
+
+    def on_deadline(self) -> Transition | None:
+        """Do what is due at `deadline_ms`."""
+        return None
+
+    def on_persisted(self) -> Transition | None:
+        """Use that more of the log is durable."""
+        return None
+
+    def on_peer_disconnected(self, peer: NodeId) -> Transition | None:
+        """React to the end of the connection to `peer`."""
+        return None
+
+    def on_refused(self) -> None:
+        """React to a peer that gives this node no connection."""
+
+    def has_fresh_leader(self) -> bool:
+        """Whether a leader was heard within the minimum election timeout, so that nobody needs an election (§6)."""
+        return False
+
+    def on_member_behind(self, peer: NodeId) -> None:
+        """React to a member that asks for what this log has forgotten: a leader has its snapshot sent."""
+
+    def on_request_vote(self, source: NodeId, message: RequestVote) -> Transition | None:
+        """Answer a candidate (§5.2)."""
+        if message.pre:
+            voting.answer_pre_vote(self.state, source, message, is_leader_fresh=self.has_fresh_leader())
+        else:
+            voting.answer_vote(self.state, source, message)
+        return None

@@ -1,0 +1,42 @@
+"""The names of the four roles, and the request to change from one to another."""
+
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+
+FOLLOWER: Final = "follower"
+PRE_CANDIDATE: Final = "pre-candidate"
+CANDIDATE: Final = "candidate"
+LEADER: Final = "leader"
+
+
+class Transition(msgspec.Struct, frozen=True):
+    """The role that a handler wants its replica to take next. Only Raft._change_role carries it out."""
+
+    role: str
+    why: str
+    leader: NodeId | None = None
+    force: bool = False  # to_candidate: the leader itself asked for it
+    redeliver: bool = False  # hand the message that caused this to the new role too
+
+
+def to_follower(leader: NodeId | None, why: str, *, redeliver: bool = False) -> Transition:
+    """Follow `leader`, or nobody yet."""
+    return Transition(FOLLOWER, why, leader=leader, redeliver=redeliver)
+
+
+def to_pre_candidate(why: str) -> Transition:
+    """Ask whether an election could be won."""
+    return Transition(PRE_CANDIDATE, why)
+
+
+def to_candidate(why: str, *, force: bool = False) -> Transition:
+    """Start an election."""
+    return Transition(CANDIDATE, why, force=force)
+
+
+def to_leader(why: str) -> Transition:
+    """Return the transition of a candidate that has won its election."""
+    return Transition(LEADER, why)

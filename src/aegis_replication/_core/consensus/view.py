@@ -1,0 +1,175 @@
+"""What others may read of a replica: its state and its role. Nothing here decides or changes anything."""
+
+from collections.abc import Mapping
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.leader_lease import NEVER
+from aegis_replication._core.consensus.leadership_transfer import Handover
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.consensus.role import Role
+from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
+
+
+class ReplicaView:
+    """The readable half of `Raft`."""
+
+    __slots__ = ("_role", "_state")
+
+    def __init__(self, state: ReplicaState, role: Role) -> None:
+        self._state = state
+        self._role = role
+
+    # --- term and role ---
+
+    @property
+    def node(self) -> NodeId:
+        """The node that this replica is on."""
+        return self._state.node
+
+    @property
+    def group(self) -> GroupId:
+        """The group that this replica belongs to."""
+        return self._state.group
+
+    @property
+    def config(self) -> RaftConfig:
+        """This replica's settings."""
+        return self._state.config
+
+    @property
+    def term(self) -> Term:
+        """The latest term seen."""
+        return self._state.term
+
+    @property
+    def voted_for(self) -> NodeId | None:
+        """Who got this node's vote in this term."""
+        return self._state.voted_for
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader of this term, as far as this replica has heard from it."""
+        return self._state.leader
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this replica leads its term."""
+        return type(self._role) is Leader
+
+    @property
+    def role(self) -> str:
+        """ "follower", "pre-candidate", "candidate" or "leader"."""
+        return self._state.role_name
+
+    @property
+    def current_role(self) -> Role:
+        """The role object, with what is known in this role only. For invariants and status."""
+        return self._role
+
+    @property
+    def handover(self) -> Handover | None:
+        """The attempt to hand over that is under way."""
+        return self._role.handover if isinstance(self._role, Leader) else None
+
+    @property
+    def may_propose(self) -> bool:
+        """Whether this replica leads, and takes proposals now."""
+        return isinstance(self._role, Leader) and self._role.handover is None
+
+    @property
+    def may_reconfigure(self) -> bool:
+        """Whether this replica leads, and may append a configuration now."""
+        role = self._role
+        return isinstance(role, Leader) and role.handover is None and not role.membership.change_refusal()
+
+    @property
+    def deadline_ms(self) -> float:
+        """When `Raft.tick` must be called at the latest."""
+        return self._role.deadline_ms
+
+    @property
+    def dropped(self) -> int:
+        """How many messages from peers made no sense."""
+        return self._state.dropped
+
+    # --- log ---
+
+    @property
+    def log(self) -> ReplicatedLog:
+        """This replica's log."""
+        return self._state.log
+
+    @property
+    def origin(self) -> int:
+        """Which cluster the log is from, as Configuration.origin; 0: not known yet."""
+        return self._state.origin
+
+    @property
+    def applied_to(self) -> LogIndex:
+        """Highest index handed out for applying."""
+        return self._state.applied_to
+
+    def snapshot_meta(self) -> SnapshotMeta:
+        """What a snapshot says of itself that is taken now, once all that was handed out is applied."""
+        state = self._state
+        index = state.applied_to
+        at, configuration = state.configurations.at(index)
+        term = state.log.term_at(index)
+        assert term is not None, f"entry {index} was applied and is not in [{state.log.base}, {state.log.last}]"
+        return SnapshotMeta(term, index, state.log.stamp_at(index), configuration.encode(), at.index)
+
+    # --- members ---
+
+    @property
+    def configuration(self) -> Configuration:
+        """The configuration in force: the newest one in the log, committed or not."""
+        return self._state.configurations.current
+
+    @property
+    def configurations(self) -> ConfigurationStack:
+        """All configurations that may still be needed."""
+        return self._state.configurations
+
+    @property
+    def configuration_index(self) -> LogIndex:
+        """The entry that holds the configuration in force; 0 before any."""
+        return self._state.configurations.index
+
+    @property
+    def introductions(self) -> Mapping[NodeId, Introduction]:
+        """What each node said of itself last."""
+        return self._state.introductions
+
+    @property
+    def peer_addresses(self) -> dict[NodeId, str]:
+        """The nodes that this replica speaks with, and their addresses, "" where that isn't known.
+
+        They are the members of all configurations held, and guests. What a node says of its own address is newer than
+        what the log says of it: that changes only while somebody leads.
+        """
+        state = self._state
+        stack = state.configurations
+        guests = [node for node, entry in state.guests.items() if entry > stack.newest]
+        addresses = dict(stack.current.addresses)
+        addresses.update({node: told.peer_address for node, told in state.introductions.items() if told.peer_address})
+        return {node: addresses.get(node, "") for node in sorted({*stack.members, *guests} - {state.node})}
+
+    # --- how current the state is ---
+
+    @property
+    def lease_until_ms(self) -> float:
+        """Until when no other replica can lead, by this node's clock; in the past when this one has no lease."""
+        return self._role.contact.lease_until_ms if isinstance(self._role, Leader) else NEVER
+
+    def fresh_until_ms(self, age_ms: float, applied: LogIndex) -> float:
+        """Until when the state at `applied` certainly holds every write acknowledged more than `age_ms` before."""
+        return self._state.freshness.until_ms(age_ms, applied)
+
+    def may_show(self, applied: LogIndex) -> bool:
+        """Whether the state at `applied` may answer a read that takes any committed state; see Freshness."""
+        term = self._state.log.term_at(applied)
+        return term is not None and self._state.freshness.may_show(EntryId(term, applied))

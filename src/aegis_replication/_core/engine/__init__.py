@@ -1,0 +1,1 @@
+"""All replicas of a node, and the turn in which they take events and return effects."""

@@ -1,0 +1,441 @@
+"""The engine: all replicas of a node as one value, which takes events and returns effects.
+
+It finds the replica that an event is for, and knows what all groups of the node have in common.
+"""
+
+from collections.abc import Callable, Mapping
+from math import inf
+from random import Random
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251  # objects are imported at first use
+
+import msgspec
+
+from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.bootstrap import PATIENCE, Founding
+from aegis_replication._core.consensus.peer_info import Cause, Introduction, PeerRefusal
+from aegis_replication._core.consensus.recovery import is_unused
+from aegis_replication._core.engine.recorder import Recorder
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.effects import Effects, no_effects
+from aegis_replication._core.replica.events import (
+    ChunkRead,
+    ChunkStored,
+    Event,
+    LeavingSoon,
+    PeerConnected,
+    PeerDisconnected,
+    PeerRefused,
+    Persisted,
+    Received,
+    Requested,
+    RoomChanged,
+    SnapshotFailed,
+    SnapshotSaved,
+    Ticked,
+)
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.snapshot_sending import Pace
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.replica.stamps import SteadyWallClock
+from aegis_replication.events import DiskFilled, DiskHasRoom
+from aegis_replication.shard.reports import Report, Settle
+
+if TYPE_CHECKING:
+    from aegis_replication._core.objects.service.service import ObjectService
+
+_SHARDING_KINDS: Final = wire.routed_to("sharding")
+
+
+class ReplicationEngine:
+    """All replicas of one node. A host calls `handle` for each event, then `take_effects` until there are none."""
+
+    __slots__ = (
+        "_dirty",
+        "_effects",
+        "_handlers",
+        "_others_due_ms",
+        "_own_introduction",
+        "_pace",
+        "_random",
+        "_refusers",
+        "_told",
+        "_wall_clock",
+        "addresses",
+        "founding",
+        "has_log",
+        "home",
+        "node",
+        "now_ms",
+        "objects",
+        "objects_seed",
+        "origin",
+        "recorder",
+        "replicas",
+    )
+
+    def __init__(
+        self, *, node: NodeId, groups: Mapping[GroupId, GroupSpec], random: Random, now_ms: float, remember: int = 0
+    ) -> None:
+        self.node = node
+        self.now_ms = now_ms
+        # Where the clients of each peer connect, as it said last.
+        self.addresses: dict[NodeId, str] = {}
+        self.founding = _founding(node, groups, now_ms)
+        self._random = random
+        self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
+        self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
+        # The replica of the group that says who belongs to the cluster: the one with the lowest id.
+        self.home = self.replicas[min(groups)]
+        # No replica but `home` is due before this time. The others are told the time when they have something to do.
+        self._others_due_ms = now_ms if len(groups) > 1 else inf
+        # Whether some log holds more than its first entry, which every founder makes for itself. Peers are told so.
+        self.has_log = any(replica.raft.log.last_index > 1 for replica in self.replicas.values())
+        # The cluster that this node's data is from, as the home group says; 0: not known yet. Once known, it stays.
+        self.origin = self.home.raft.origin
+        # What this node said of itself when it started; the same in all groups.
+        self._own_introduction = next(iter(groups.values())).introduction
+        # The peers and the introduction that the host was told last.
+        self._told: tuple[dict[NodeId, str], Introduction] = ({}, Introduction())
+        # Made when the node first meets an object, from a seed that the host draws anew for each process.
+        self.objects: ObjectService | None = None
+        self.objects_seed = 0
+        # The peers that know a later configuration and refuse this node.
+        self._refusers: set[NodeId] = set()
+        self.recorder = Recorder(remember)
+        self._effects = no_effects()
+        self._wall_clock = SteadyWallClock()
+        # The replicas that had an event since the last `take_effects`, or have more to do.
+        self._dirty: dict[GroupId, Replica] = dict(self.replicas)
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            Ticked: self._on_ticked,
+            Received: self._on_received,
+            Requested: self._on_requested,
+            Persisted: self._on_persisted,
+            PeerRefused: self._on_peer_refused,
+            PeerDisconnected: self._on_peer_disconnected,
+            PeerConnected: self._on_peer_connected,
+            LeavingSoon: self._on_leaving_soon,
+            RoomChanged: self._on_room_changed,
+            SnapshotSaved: self._on_snapshot_saved,
+            SnapshotFailed: self._on_snapshot_failed,
+            ChunkRead: self._on_chunk_read,
+            ChunkStored: self._on_chunk_stored,
+        }
+
+    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
+        """Return a new replica of `group` on this node."""
+        return self._replica_type(group)(
+            self.node,
+            group,
+            spec,
+            random=self._random,
+            now_ms=self.now_ms,
+            addresses=self.addresses,
+            pace=self._pace,
+            founding=founding,
+        )
+
+    def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
+        """Return the constructor of the replica of `group`."""
+        return Replica
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the host must send the next Ticked at the latest."""
+        return min(
+            self.home.deadline_ms, self._others_due_ms, inf if self.objects is None else self.objects.deadline_ms
+        )
+
+    def open_objects(self) -> "ObjectService":
+        """Return the part that serves objects. The first call imports and makes it."""
+        if self.objects is None:
+            from aegis_replication._core.objects.service.service import ObjectService
+
+            random = Random(self.objects_seed or self._random.getrandbits(128))
+            self.objects = ObjectService(self.home, random, self.departure)
+        return self.objects
+
+    def departure(self) -> str:
+        """Return why this node is leaving the cluster, although it still counts itself a member; "" if it stays."""
+        raft = self.home.raft
+        known = raft.configuration
+        if self.node in known.promotions.values():
+            return "it is being replaced"
+        if self.node not in known.voters and self.node not in known.learners:
+            return "it is being removed"
+        if raft.leader is None and not self._refusers.isdisjoint(known.members):
+            return "its peers refuse it, as if it was removed; `aegis crdt export --consistency one` saves its objects"
+        return ""
+
+    def handle(self, event: Event) -> None:
+        """Take one event. `take_effects` returns what follows from it."""
+        if self.recorder.limit:
+            self.recorder.record(self.now_ms, event)
+        if getattr(event, "group", None) == OWN_GROUP:
+            self.open_objects().handle(event, self._effects)
+        else:
+            self._handlers[type(event)](event)
+
+    def take_effects(self) -> Effects:
+        """Return all that the host is to do now; empty if there is nothing."""
+        effects = self._effects
+        self._effects = no_effects()
+        dirty = self._dirty
+        if dirty:
+            self._dirty = {}
+            for group, replica in dirty.items():
+                if replica.collect(effects):
+                    self._dirty[group] = replica
+                if replica is not self.home:
+                    self._others_due_ms = min(self._others_due_ms, replica.deadline_ms)
+            self._after_collect(dirty, effects)
+            has_new_members = self.home.has_new_members
+            if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
+                self._end_founding()
+                has_new_members = True
+            if not self.origin and (origin := self.home.raft.origin):
+                self.origin = origin
+                has_new_members = True
+            if has_new_members:
+                self._tell_peers(effects)
+        if self.objects is not None:
+            self.objects.collect(effects)
+        return effects
+
+    def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
+        """Do what follows for the whole node from what these replicas have done: nothing, while groups are fixed."""
+
+    def settle_leased(self, effects: Effects, now_ms: float) -> None:
+        """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
+
+        `now_ms` must be read from the clock after these effects were taken. A lease that holds then held at each of its
+        reads, however long the process stood still between them. The other reads are confirmed by a majority instead.
+        """
+        for leased in effects.leased:
+            if now_ms < leased.until_ms:
+                effects.replies += leased.replies
+            elif replica := self._replica(leased.group):
+                replica.reads.confirm_by_round(leased.queries)
+        effects.leased = []
+
+    def _end_founding(self) -> None:
+        """Note that this node holds data now, so that no group waits any longer for what other founders say."""
+        self.has_log = True
+        if self.founding is not None:
+            self.founding.is_over = True
+
+    def _tell_peers(self, effects: Effects) -> None:
+        """Tell the host who the peers are if they, or what this node says to them, have changed."""
+        self.home.has_new_members = False
+        peers, introduction = self.peer_addresses, self.introduction
+        # An introduction names the newest configuration, so that peers that were away learn of it.
+        if (peers, introduction) != self._told:
+            self._told, effects.peer_addresses = (peers, introduction), peers
+            for gone in self.addresses.keys() - peers.keys():
+                del self.addresses[gone]
+
+    @property
+    def peer_addresses(self) -> dict[NodeId, str]:
+        """The nodes that this one speaks with, and their addresses; "" where that isn't known."""
+        return self.home.raft.peer_addresses
+
+    @property
+    def has_more(self) -> bool:
+        """Whether there is work for another turn at once, although no event comes."""
+        return bool(self._dirty) or (self.objects is not None and self.objects.has_more)
+
+    def peer_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return why this node refuses `node`, by its data or by the members of its home group; None if it doesn't.
+
+        Asked at every handshake, before anything else is taken from `node`.
+        """
+        if refusal := self._sharding_refusal(node, introduction):
+            return refusal
+        if introduction.origin and self.origin and introduction.origin != self.origin:
+            # Equal terms and indexes would be taken for equal entries.
+            return PeerRefusal(
+                Cause.ORIGIN,
+                f"the data of {node} and of {self.node} are from two clusters that were begun apart, or {node} is from "
+                "before a recovery. See which of them holds what you need (`aegis kv list` at each), copy the directory"
+                " of the other, and start that one with an empty directory",
+            )
+        return self.home.raft.configurations.member_refusal(node, introduction)
+
+    def _sharding_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+        """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
+        own = self._own_introduction
+        is_founding = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
+        if own.is_sharded == introduction.is_sharded and not (is_founding and own.sharding != introduction.sharding):
+            return None
+        theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (introduction, own))
+        return PeerRefusal(
+            Cause.SHARDING,
+            f"{node} and {self.node} disagree about [sharding]: {node} has {theirs}; {self.node} has {mine}. Correct "
+            "the settings of the node that is wrong, and start it with an empty directory",
+        )
+
+    def note_refusal(self, node: NodeId, refusal: PeerRefusal | None) -> None:
+        """Remember for operators what `peer_refusal` has answered about `node`."""
+        self.home.administration.note_refusal(node, refusal.reason if refusal else "")
+
+    @property
+    def introduction(self) -> Introduction:
+        """What this node says of itself when it connects now."""
+        return msgspec.structs.replace(
+            self._own_introduction,
+            configuration=self.home.raft.configurations.newest,
+            has_log=self.has_log,
+            origin=self.origin,
+        )
+
+    # --- one method for each kind of event ---
+
+    def _replica(self, group: GroupId) -> Replica | None:
+        """Return the replica that an event is for, and have `take_effects` look at it; None if there is none."""
+        replica = self.replicas.get(group)
+        if replica is not None and group not in self._dirty:
+            self._dirty[group] = replica
+            if replica is not self.home:
+                replica.tick(self.now_ms, self._wall_clock.ms)
+        return replica
+
+    def _all_replicas(self) -> list[Replica]:
+        """Return all replicas for an event that concerns each of them, and have `take_effects` look at them."""
+        return [replica for group in self.replicas if (replica := self._replica(group))]
+
+    def _on_ticked(self, event: Ticked) -> None:
+        """Tell the time to the home replica, and to the others that are due or have more to do."""
+        self.now_ms = event.now_ms
+        if self.objects is not None:
+            self.objects.begin_turn()
+        if leapt := self._wall_clock.tick(event.now_ms, event.wall_ms):
+            self._effects.news.append(leapt)
+        home, dirty, now_ms = self.home, self._dirty, event.now_ms
+        if now_ms >= home.deadline_ms:
+            dirty[home.group] = home
+        home.tick(now_ms, self._wall_clock.ms)
+        if now_ms >= self._others_due_ms:
+            self._find_due(now_ms)
+        for replica in dirty.values():
+            if replica is not home:
+                replica.tick(now_ms, self._wall_clock.ms)
+
+    def _find_due(self, now_ms: float) -> None:
+        """Have `take_effects` look at the replicas beside home that are due, and note when the next one is."""
+        self._others_due_ms = inf
+        for group, replica in self.replicas.items():
+            if replica is not self.home:
+                deadline_ms = replica.deadline_ms
+                if now_ms >= deadline_ms:
+                    self._dirty[group] = replica
+                elif deadline_ms < self._others_due_ms:
+                    self._others_due_ms = deadline_ms
+
+    def _on_received(self, event: Received) -> None:
+        """Give a message to the replica of its group."""
+        if not isinstance(event.message, (wire.Gossip, Report, Settle)) and (replica := self._replica(event.group)):
+            replica.on_message(event.source, event.message, self._effects)
+
+    def _on_requested(self, event: Requested) -> None:
+        """Give a request to the replica of its group, or refuse it if there is none."""
+        if event.kind in _SHARDING_KINDS:
+            why = "this cluster has no shards: begin one with [sharding], and fill it by `aegis export` and `import`"
+        elif replica := self._replica(event.group):
+            replica.on_request(event, self._effects)
+            return
+        else:
+            why = f"there is no group {event.group} on this node"
+        self._effects.replies.append(reply_with((event.connection, event.number), wire.INVALID, why))
+
+    def _on_persisted(self, event: Persisted) -> None:
+        """Tell a replica that a write is on disk."""
+        if replica := self._replica(event.group):
+            replica.on_persisted(event.number)
+
+    def _on_peer_disconnected(self, event: PeerDisconnected) -> None:
+        """Tell all replicas that a peer is gone."""
+        for replica in self._all_replicas():
+            replica.raft.on_peer_disconnected(event.peer)
+
+    def _on_peer_refused(self, event: PeerRefused) -> None:
+        """Note who refuses this node, and whether this node refuses that peer too."""
+        refusal = self.peer_refusal(event.peer, event.introduction)
+        if self.founding is not None:
+            self.founding.note_log(event.peer, event.introduction.has_log)
+            # Other settings say nothing about this node's directory.
+            self.founding.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
+        if event.introduction.configuration > self.home.raft.configurations.newest:
+            self._refusers.add(event.peer)
+        # Where the two refuse each other, operators see this node's reason.
+        self.note_refusal(event.peer, refusal)
+        for replica in self.replicas.values():
+            replica.raft.on_refused()
+
+    def _on_peer_connected(self, event: PeerConnected) -> None:
+        """Tell all replicas what a connected peer says of itself."""
+        self._refusers.discard(event.peer)
+        if self.founding is not None:
+            self.founding.note_log(event.peer, event.introduction.has_log)
+        if event.introduction.client_address:
+            self.addresses[event.peer] = event.introduction.client_address
+        for replica in self._all_replicas():
+            self._introduce(replica, event.peer, event.introduction)
+
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+        """Tell one replica what a peer says of itself."""
+        replica.on_introduction(peer, introduction)
+        replica.compare_python(peer, introduction.python, self._effects)
+
+    def _on_leaving_soon(self, event: LeavingSoon) -> None:
+        """Hand over all groups that this node leads."""
+        for replica in self._all_replicas():
+            replica.hand_over()
+
+    def _on_room_changed(self, event: RoomChanged) -> None:
+        """Tell all replicas whether the disk is full. They share what room is left."""
+        is_full = event.room_bytes is not None
+        if is_full != any(replica.full for replica in self.replicas.values()):
+            self._effects.news.append(DiskFilled(event.why) if is_full else DiskHasRoom())
+        share = None if event.room_bytes is None else event.room_bytes // len(self.replicas)
+        for replica in self._all_replicas():
+            replica.on_room_changed(share, event.why, self._effects)
+
+    def _on_snapshot_saved(self, event: SnapshotSaved) -> None:
+        """Tell a replica that its snapshot is on disk."""
+        if replica := self._replica(event.group):
+            replica.on_snapshot_saved(event, self._effects)
+
+    def _on_snapshot_failed(self, event: SnapshotFailed) -> None:
+        """Tell a replica that its snapshot could not be written."""
+        if replica := self._replica(event.group):
+            replica.on_snapshot_failed(self._effects)
+
+    def _on_chunk_read(self, event: ChunkRead) -> None:
+        """Give a replica the part of its snapshot that it wants to send."""
+        if replica := self._replica(event.group):
+            replica.snapshot_flow.on_chunk_read(event, replica.now_ms, self._effects)
+
+    def _on_chunk_stored(self, event: ChunkStored) -> None:
+        """Tell a replica that a chunk of a leader's snapshot was stored or refused."""
+        if replica := self._replica(event.group):
+            replica.snapshot_flow.on_chunk_stored(event, self._effects)
+
+
+def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Founding | None:
+    """Return what keeps a node with an empty directory from founding a second cluster, until the others have answered.
+
+    Returns None if the directory isn't empty, or if the node is the only founder and needn't wait for calls.
+    """
+    founders: set[NodeId] = set()
+    patience_ms = listening_ms = 0.0
+    for spec in groups.values():
+        if not is_unused(spec.recovered):
+            return None
+        if spec.bootstrap is not None:
+            founders.update(spec.bootstrap.voters)
+        patience_ms = PATIENCE * spec.config.election_timeout_max_ms
+        listening_ms = max(listening_ms, spec.listening_ms)
+    if founders == {node}:
+        return Founding((), now_ms + listening_ms, is_alone=True) if listening_ms else None
+    return Founding(founders - {node}, now_ms + patience_ms)

@@ -1,0 +1,136 @@
+"""One turn of a node: events go into the engine, and its effects are carried out in the order that keeps its promises.
+
+A real node and a simulated one both run this code. Their clocks, networks and disks are behind `Host`.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.effects import Effects, SnapshotRequest
+from aegis_replication._core.replica.events import Event, Persisted, Requested, Ticked
+from aegis_replication.log import LogWrite
+
+_PASSES: Final = 4  # over the effects in one turn: a write, its flush, the commit and the replies need three
+_REQUESTS_AT_ONCE: Final = 256  # between two looks at the clock
+
+
+class Host(Protocol):
+    """What a turn acts on. Its methods are called in the order in which they stand here."""
+
+    def now_ms(self) -> float:
+        """Read the node's clock."""
+
+    def send_messages(self, effects: Effects) -> None:
+        """Send the messages to peers. None of them promises anything that isn't on disk yet."""
+
+    def set_peers(self, peers: Mapping[NodeId, str]) -> None:
+        """Speak with these nodes from now on. Those that leave were sent their last messages before."""
+
+    def tell(self, effects: Effects) -> None:
+        """Tell observers and the log of changed roles, configurations and other news."""
+
+    def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
+        """Send (connection, packet) to clients."""
+
+    def begin_snapshot_work(self, request: SnapshotRequest) -> None:
+        """Begin to save a snapshot, or to read or store a chunk of one. The answer is an event of a later turn."""
+
+    def write(self, writes: Sequence[LogWrite]) -> bool:
+        """Write to the log, and flush once for all groups.
+
+        Returns True when all is on disk. Returns False when the host will say so later, with `Turn.on_persisted` or
+        with events of a later turn.
+        """
+
+
+class Turn:
+    """Runs the turns of one node. A host adds what has come to the three lists, and then calls the methods in order."""
+
+    __slots__ = ("_host", "engine", "from_clients", "from_disk", "from_peers")
+
+    def __init__(self, engine: ReplicationEngine, host: Host) -> None:
+        self.engine, self._host = engine, host
+        self.from_disk: list[Event] = []
+        self.from_peers: list[Event] = []
+        self.from_clients: list[Requested] = []
+
+    def take_events(self, now_ms: float, wall_ms: int) -> None:
+        """Tell the engine what time it is, and then what came from the disk and from peers."""
+        handle = self.engine.handle
+        handle(Ticked(now_ms, wall_ms))
+        if self.from_disk:
+            answers, self.from_disk = self.from_disk, []
+            for answer in answers:
+                handle(answer)
+        if self.from_peers:
+            events, self.from_peers = self.from_peers, []
+            for event in events:
+                handle(event)
+
+    def take_requests(self, until_ms: float) -> None:
+        """Give the engine the requests of clients, until the clock shows `until_ms`. The others wait for the next turn.
+
+        So peers and time never wait for long behind clients.
+        """
+        if not self.from_clients:
+            return
+        requests, self.from_clients = self.from_clients, []
+        handle = self.engine.handle
+        for first in range(0, len(requests), _REQUESTS_AT_ONCE):
+            for request in requests[first : first + _REQUESTS_AT_ONCE]:
+                handle(request)
+            if self._host.now_ms() > until_ms:
+                self.from_clients = requests[first + _REQUESTS_AT_ONCE :] + self.from_clients
+                return
+
+    def send_back(self, why: str) -> None:
+        """Tell clients to send again all reads that wait, and all requests that the engine hasn't taken yet."""
+        replies = []
+        for request in self.from_clients:
+            # To an update of an object, DROPPED would say that no earlier copy of it has counted either.
+            status = wire.OVERLOADED if request.kind == wire.OBJECT_UPDATE else wire.DROPPED
+            replies.append(reply_with((request.connection, request.number), status, why))
+        self.from_clients = []
+        for replica in self.engine.replicas.values():
+            replies += [reply_with(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
+        self._host.send_replies(replies)
+
+    def carry_out(self) -> None:
+        """Carry out the effects: messages first, then one flush for all groups, then what the flush allows.
+
+        Messages are on their way while the disk works (thesis §10.2.1).
+        """
+        engine, host = self.engine, self._host
+        for _ in range(_PASSES):
+            effects = engine.take_effects()
+            if not effects:
+                return
+            if effects.leased:
+                engine.settle_leased(effects, host.now_ms())
+            host.send_messages(effects)
+            if effects.peer_addresses is not None:
+                host.set_peers(effects.peer_addresses)
+            if effects.changes or effects.configurations or effects.news:
+                host.tell(effects)
+            if effects.replies:
+                host.send_replies(effects.replies)
+            for request in effects.snapshot_requests:
+                host.begin_snapshot_work(request)
+            if effects.writes:
+                if not host.write(effects.writes):
+                    return
+                self.on_persisted(effects.writes)
+
+    def on_persisted(self, writes: Sequence[LogWrite]) -> None:
+        """Tell the engine that these writes are on disk."""
+        for write in writes:
+            self.engine.handle(Persisted(write.group, write.number))
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another turn has work to do although nothing new comes."""
+        return bool(self.from_clients or self.from_peers or self.from_disk or self.engine.has_more)

@@ -1,0 +1,42 @@
+"""An export as bytes: a copy of all objects, with a format and a checksum. docs/data-files.md describes it."""
+
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from aegis_replication._core.objects.records import Piece
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, UndecodableBytes
+
+MAGIC: Final = b"AEGISOBJ"
+_HEAD: Final = MAGIC + b"\x01"  # format 1
+_CHECKSUM_BYTES: Final = 4
+
+
+def encode_export(pieces: list[Piece]) -> bytes:
+    """Return a whole copy as an export."""
+    content = _HEAD + msgspec.msgpack.encode(pieces)
+    return content + crc32(content).to_bytes(_CHECKSUM_BYTES, "little")
+
+
+def decode_export(export: object) -> list[Piece]:
+    """Return the pieces of an export. Raises UndecodableBytes or IncompatibleVersion."""
+    if not isinstance(export, bytes) or not export.startswith(MAGIC):
+        raise UndecodableBytes("not an export of objects: give what `aegis crdt export` or export_crdts() has made")
+    content = memoryview(export)[:-_CHECKSUM_BYTES]
+    if crc32(content) != int.from_bytes(export[-_CHECKSUM_BYTES:], "little"):
+        raise UndecodableBytes("the export is damaged or cut off: take another copy of it")
+    if not export.startswith(_HEAD):
+        raise IncompatibleVersion(f"the export has format {export[len(MAGIC)]}: import it with a later program")
+    try:
+        pieces = msgspec.msgpack.decode(content[len(_HEAD) :], type=list[Piece])
+    except UNDECODABLE as error:
+        raise UndecodableBytes(f"the export is malformed ({error}): make another one") from None
+    if not pieces or pieces[-1].seen is None:
+        raise UndecodableBytes("the export lacks its end: make another one")
+    return pieces
+
+
+def count_objects(pieces: list[Piece]) -> int:
+    """Return the number of objects in a copy."""
+    return sum(marks is not None for piece in pieces for _, _, marks in piece.slices)

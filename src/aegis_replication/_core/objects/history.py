@@ -1,0 +1,59 @@
+"""The latest changes that a node has made or learned, kept for peers that lack them."""
+
+from collections import deque
+from itertools import islice
+
+from aegis_replication._core.objects.records import Run
+
+
+class _Tail:
+    """Consecutive changes of one actor, numbered from `first` on."""
+
+    __slots__ = ("changes", "first")
+
+    def __init__(self, first: int) -> None:
+        self.first = first
+        self.changes: deque[bytes] = deque()
+
+
+class History:
+    """Keeps at most `bytes_max` of changes, for all peers together. The oldest are dropped, whoever lacks them."""
+
+    __slots__ = ("_bytes_max", "_order", "_tails", "size_bytes")
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._tails: dict[str, _Tail] = {}
+        self._order: deque[_Tail] = deque()  # the tail of each change, oldest first
+        self.size_bytes = 0
+
+    def add(self, actor: str, number: int, change: bytes) -> None:
+        """Keep a change. If it doesn't follow its actor's last one, as after a copy, the earlier ones are given up."""
+        tail = self._tails.get(actor)
+        if tail is None or tail.first + len(tail.changes) != number:
+            tail = self._tails[actor] = _Tail(number)
+        tail.changes.append(change)
+        self._order.append(tail)
+        self.size_bytes += len(change)
+        while self.size_bytes > self._bytes_max:
+            oldest = self._order.popleft()
+            self.size_bytes -= len(oldest.changes.popleft())
+            oldest.first += 1
+
+    def bytes_from(self, actor: str, first: int) -> int:
+        """Return the size of an actor's changes from number `first` on; 0 if that one isn't kept."""
+        run = self.run_from(actor, first, self.size_bytes)
+        return sum(map(len, run.changes)) if run else 0
+
+    def run_from(self, actor: str, first: int, size_bytes: int) -> Run | None:
+        """Return about `size_bytes` of an actor's changes from number `first` on; None if that one isn't kept."""
+        tail = self._tails.get(actor)
+        if tail is None or not 0 <= first - tail.first < len(tail.changes):
+            return None
+        run = Run(actor, first, [])
+        for change in islice(tail.changes, first - tail.first, None):
+            run.changes.append(change)
+            size_bytes -= len(change)
+            if size_bytes <= 0:
+                break
+        return run

@@ -1,0 +1,208 @@
+"""The methods of each type that clients may call, a call as bytes, and carrying one out on a replica."""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from aegis_replication._core.objects.values import ARGUMENT_DEPTH_MAX, pack, unpack
+from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Read, Replica, Text
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
+
+CALL_BYTES_MAX: Final = 256 * 1024
+PATH_STEPS_MAX: Final = 16
+_STEPS_PER_COST: Final = 16  # of `Replica.prepare`
+
+CHANGES: Final = {
+    "GCounter": ("increment",),
+    "PNCounter": ("increment", "decrement"),
+    "ResettableCounter": ("increment", "decrement", "reset"),
+    "LWWRegister": ("set", "set_if_newer"),
+    "MVRegister": ("set", "clear"),
+    "MaxRegister": ("set",),
+    "MinRegister": ("set",),
+    "EWFlag": ("enable", "disable"),
+    "DWFlag": ("enable", "disable"),
+    "GSet": ("add",),
+    "TwoPSet": ("add", "remove"),
+    "ORSet": ("add", "update", "remove", "clear"),
+    "RWSet": ("add", "remove"),
+    "Bag": ("add", "remove", "discard"),
+    "LWWMap": ("set", "update", "remove", "set_if_newer", "remove_if_newer"),
+    "ORMap": ("remove",),
+    "List": ("insert", "append", "delete"),
+    "Text": ("insert", "append", "delete"),
+}
+"""The types that objects can have, each with the methods that change it."""
+
+QUERIES: Final = {
+    **{name: name for name in ("value", "read", "digest", "get", "keys", "items", "elements", "count", "is_removed")},
+    **{name: name for name in ("kinds", "is_set", "timestamp", "has_conflict", "value_count")},
+    "contains": "__contains__",
+    "length": "__len__",
+}
+"""The methods and properties that read, where a type has them: as clients call them, and as the types do."""
+
+LOOKUPS: Final = ("get", "contains", "is_removed")
+"""The reads that look at one element or key."""
+
+COUNTING: Final = ("increment", "decrement")
+"""The changes whose effect doesn't depend on what the node has seen."""
+
+_SHRINKING: Final = ("remove", "discard", "clear", "reset", "delete", "disable")
+_TIMESTAMP_AT: Final = {
+    ("LWWRegister", "set"): 1,
+    ("LWWMap", "set"): 2,
+    ("LWWMap", "update"): 1,
+    ("LWWMap", "remove"): 1,
+}
+
+Path: TypeAlias = tuple[tuple[Any, str], ...]
+"""The way to an object inside of ORMaps: the key and the type's name of each step."""
+
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[list[tuple[Any, str]], str, list[Any], dict[str, Any]])
+
+
+class Call(NamedTuple):
+    """A call of a method of an object, or of one inside it."""
+
+    path: Path
+    method: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    def can_grow(self, kind: str) -> bool:
+        """Return whether this change of an object of type `kind` may add entries without end."""
+        return self.method not in _SHRINKING or (self.path[-1][1] if self.path else kind) == "RWSet"
+
+
+def type_of(kind: Any) -> type[Replica]:
+    """Return the type that `kind` is or names. Raises InvalidCommand unless objects can have it."""
+    name = getattr(kind, "NAME", kind) if isinstance(kind, type) else kind
+    if name == "BoundedCounter":
+        raise InvalidCommand("a BoundedCounter can't be an object: keep a bounded number in a key, with cas()")
+    if not isinstance(name, str) or name not in CHANGES:
+        raise InvalidCommand(f"this program has no objects of type {kind!r}: choose one of {', '.join(CHANGES)}")
+    found = KINDS[name]
+    assert issubclass(found, Replica), f"{name} is no replicated type"
+    return found
+
+
+def check_change(kind: str, method: str) -> None:
+    """Raise InvalidCommand unless `method` changes objects of type `kind`."""
+    if method not in CHANGES[kind]:
+        raise InvalidCommand(f"{method!r} is no change of {kind} in this program: call {', '.join(CHANGES[kind])}")
+
+
+def is_query(kind: str, method: str) -> bool:
+    """Return whether `method` reads objects of type `kind`."""
+    if (kind, method) == ("Bag", "elements"):  # one small update could make that list fill the node's memory
+        return False
+    return method in QUERIES and hasattr(KINDS[kind], QUERIES[method])
+
+
+def encode_call(call: Call) -> bytes:
+    """Return a call as bytes. Raises InvalidArgument or LimitExceeded for arguments that can't be sent."""
+    path = [(pack(key), kind) for key, kind in call.path]
+    named = {name: pack(value) for name, value in call.kwargs.items()}
+    try:
+        encoded = msgspec.msgpack.encode((path, call.method, [*map(pack, call.args)], named))
+    except UnicodeError as error:
+        raise InvalidArgument(f"an argument of {call.method} can't be sent ({error}): give it as bytes") from None
+    _check_size(encoded)
+    return encoded
+
+
+def decode_call(encoded: bytes) -> Call:
+    """Return the call that `encode_call` was given. Raises InvalidCommand or LimitExceeded."""
+    _check_size(encoded)
+    try:
+        path, method, args, named = _DECODER.decode(encoded)
+        call = Call(
+            tuple([(unpack(key, ARGUMENT_DEPTH_MAX), kind) for key, kind in path]),
+            method,
+            tuple([unpack(each, ARGUMENT_DEPTH_MAX) for each in args]),
+            {name: unpack(each, ARGUMENT_DEPTH_MAX) for name, each in named.items()},
+        )
+    except (*UNDECODABLE, ValueError, TypeError) as error:
+        raise InvalidCommand(f"not a call that this program can read: {error}") from None
+    if len(path) > PATH_STEPS_MAX:
+        raise LimitExceeded("the path into a map", len(path), PATH_STEPS_MAX, "steps")
+    return call
+
+
+def _check_size(encoded: bytes) -> None:
+    """Raise LimitExceeded for a call that is too large."""
+    if len(encoded) > CALL_BYTES_MAX:
+        raise LimitExceeded("a call of an object", len(encoded), CALL_BYTES_MAX)
+
+
+def prepare(root: Replica, call: Call) -> Iterator[int]:
+    """Order the lists and texts that a call needs, and yield the costs. At once, that could outlast an election."""
+    if not isinstance(root, ORMap | List | Text):
+        return
+    target, context = _find(root, call.path), call.kwargs.get("context")
+    if target.actor is None:  # an absent object, which would refuse the context
+        return
+    if not isinstance(target, ORMap) or call.method in ("value", "read"):
+        steps = target.prepare(context if isinstance(context, CausalContext) else None)
+        yield from (1 for _ in islice(steps, _STEPS_PER_COST, None, _STEPS_PER_COST))
+    elif call.method == "get" and call.args:
+        for kind in target.kinds(call.args[0]):
+            yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
+
+
+def change(root: Replica, call: Call, wall_ms: int) -> Delta:
+    """Carry out a change and return its delta. A write without a timestamp gets `wall_ms`. An error changes nothing."""
+    if not call.path:
+        return _change_target(root, call, wall_ms)
+    (key, kind), outer = call.path[0], _as_map(root)
+    delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
+    outer.release(key)
+    return delta
+
+
+def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
+    """Carry out a change on the object at the end of its path."""
+    check_change(target.NAME, call.method)
+    place = _TIMESTAMP_AT.get((target.NAME, call.method))
+    if place is not None and call.args[place:] in ((), (None,)) and call.kwargs.get("timestamp") is None:
+        call = call._replace(args=call.args[:place], kwargs=call.kwargs | {"timestamp": wall_ms})
+    delta: Delta = _invoke(target, call.method, call)
+    target.end_rounds()
+    return delta
+
+
+def query(root: Replica, call: Call) -> Any:
+    """Return the result of a method that reads. Raises InvalidArgument."""
+    target = _find(root, call.path)
+    if not is_query(target.NAME, call.method):
+        raise InvalidCommand(f"{call.method!r} doesn't read {target.NAME} in this program: call value")
+    if call.method == "read":
+        return Read(target.value(), root.context())
+    return _invoke(target, QUERIES[call.method], call)
+
+
+def _find(target: Replica, path: Path) -> Replica:
+    """Return the object at the end of `path`, or an empty one that no map keeps. Raises InvalidArgument."""
+    for key, name in path:
+        outer, kind = _as_map(target), type_of(name)
+        target = (outer if outer.has_field(key, kind) else ORMap()).at(key, kind)
+    return target
+
+
+def _as_map(replica: Replica) -> ORMap:
+    """Return `replica` as a map. Raises InvalidCommand if it is of another type."""
+    if not isinstance(replica, ORMap):
+        raise InvalidCommand(f"{replica.NAME} holds no other objects: only ORMap has at()")
+    return replica
+
+
+def _invoke(target: Replica, attribute: str, call: Call) -> Any:
+    """Call a method or property of `target`. The types look at all arguments before they change anything."""
+    try:
+        found = getattr(type(target), attribute)
+        return getattr(found, "fget", found)(target, *call.args, **call.kwargs)
+    except (TypeError, AttributeError, OverflowError) as error:
+        raise InvalidCommand(f"{target.NAME}.{call.method} can't be called so: {error}") from None

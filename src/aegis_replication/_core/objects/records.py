@@ -1,0 +1,161 @@
+"""Changes and copies of objects, in the form that they have in the log, in snapshots and between nodes."""
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+from xxhash import xxh3_128_intdigest
+
+from aegis_replication._core.objects.methods import type_of
+from aegis_replication._core.objects.version_vectors import Marks, Number
+from aegis_replication.crdt import Delta, kernel
+from aegis_replication.errors import UNDECODABLE, UndecodableBytes
+
+Work: TypeAlias = Iterator[int]
+"""Long work in steps. Each yields its cost, of which a small update has 1."""
+
+BYTES_PER_COST: Final = 256
+_DIGESTED_PER_COST: Final = 16
+_SLICE_ENTRIES: Final = 1000
+_SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single entry
+
+_CHANGE: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
+
+
+class Run(msgspec.Struct, array_like=True, tag=1):
+    """Changes of one actor that are numbered from `first` on. Each is made by `encode_change`."""
+
+    actor: str
+    first: Number
+    changes: list[bytes]
+
+    @property
+    def last(self) -> int:
+        """The number of the last change."""
+        return self.first + len(self.changes) - 1
+
+
+class Piece(msgspec.Struct, array_like=True, tag=2):
+    """A part of a copy of a store. A copy counts only when all its pieces are there."""
+
+    position: Number  # from 0 on
+    slices: list[tuple[str, bytes, Marks | None]]  # an object's name, some entries, and with the last ones its marks
+    seen: Marks | None = None  # in the last piece: the changes that the copy holds
+
+    @property
+    def size_bytes(self) -> int:
+        """About how large the piece is."""
+        return sum(len(name) + len(entries) for name, entries, _ in self.slices)
+
+
+decode_records: Final = msgspec.msgpack.Decoder(list[Run | Piece]).decode
+"""Returns the records in the payload of an entry."""
+
+
+class Copied(NamedTuple):
+    """One object of a copy."""
+
+    name: str
+    state: Delta
+    marks: Marks
+    size_bytes: int
+
+
+def encode_change(name: str, delta: Delta) -> bytes:
+    """Return a change of the object `name` as bytes."""
+    return msgspec.msgpack.encode((name, delta.to_bytes()))
+
+
+def decode_change(change: bytes) -> tuple[str, Delta]:
+    """Return the object's name and the delta of a change. Raises InvalidArgument or IncompatibleVersion."""
+    try:
+        name, delta = _CHANGE.decode(change)
+    except UNDECODABLE as error:
+        raise UndecodableBytes(f"not a change of an object: {error}") from None
+    return name, Delta.from_bytes(delta)
+
+
+def slices_of(state: Delta) -> Iterator[bytes]:
+    """Yield a state as one or more slices, so that a large one holds up no turn.
+
+    Each slice has the whole context. So slices must be put together, not merged: each would remove the others' entries.
+    """
+    entries = (part for part, _, _ in kernel.parts(state.kind, state.store))
+    yield from _encode_entries(state, [*islice(entries, _SLICE_ENTRIES)])
+    while some := [*islice(entries, _SLICE_ENTRIES)]:
+        yield from _encode_entries(state, some)
+
+
+def _encode_entries(state: Delta, entries: list[kernel.Store]) -> Iterator[bytes]:
+    """Yield entries of `state` as one slice, or as several if they are large."""
+    store: kernel.Store = {}
+    for entry in entries:
+        _unite(store, entry)
+    encoded = Delta.of_parts(state.kind, state.parts()._replace(store=store)).to_bytes()
+    if len(encoded) <= _SLICE_BYTES or len(entries) <= 1:
+        yield encoded
+    else:
+        yield from _encode_entries(state, entries[: len(entries) // 2])
+        yield from _encode_entries(state, entries[len(entries) // 2 :])
+
+
+def _unite(store: kernel.Store, other: kernel.Store) -> None:
+    """Add the entries of `other` to `store`. No payload is a dict."""
+    for key, below in other.items():
+        if type(below) is dict:
+            _unite(store.setdefault(key, {}), below)
+        else:
+            store[key] = below
+
+
+def digest_of(state: Delta) -> Generator[int, None, bytes]:
+    """Return 16 bytes that are the same for equal states. `Delta.digest` would sort all entries in one step."""
+    total = xxh3_128_intdigest(Delta(state.kind, {}, state.context).to_bytes())
+    entries = kernel.parts(state.kind, state.store)
+    while some := [*islice(entries, _DIGESTED_PER_COST)]:
+        for entry, _, _ in some:
+            total ^= xxh3_128_intdigest(msgspec.msgpack.encode(entry))
+        yield 1
+    return total.to_bytes(16)
+
+
+def pieces_of(objects: Iterable[Copied], seen: Marks, piece_bytes: int) -> Iterator[Piece]:
+    """Yield a copy of `objects` in pieces of about `piece_bytes`."""
+    piece, size_bytes = Piece(0, []), 0
+    for each in objects:
+        for encoded in slices_of(each.state):
+            if size_bytes >= piece_bytes:
+                yield piece
+                piece, size_bytes = Piece(piece.position + 1, []), 0
+            piece.slices.append((each.name, encoded, None))
+            size_bytes += len(each.name) + len(encoded)
+        piece.slices[-1] = (each.name, piece.slices[-1][1], each.marks)
+    piece.seen = seen
+    yield piece
+
+
+def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Marks]]:
+    """Return the objects of a copy and the changes that it holds. Raises InvalidArgument or IncompatibleVersion."""
+    objects: list[Copied] = []
+    seen: Marks = {}
+    state, size_bytes = None, 0
+    for piece in pieces:
+        seen = piece.seen or seen
+        for name, encoded, marks in piece.slices:
+            part = Delta.from_bytes(encoded)
+            if part.stable:
+                raise UndecodableBytes(f"garbage was collected in object {name!r}, which this program never does")
+            if state is None:
+                type_of(part.kind)
+                state, size_bytes = part, 0
+            elif part.kind is not state.kind:
+                raise UndecodableBytes(f"the slices of object {name!r} have different types")
+            else:
+                _unite(state.store, part.store)
+            size_bytes += len(encoded)
+            if marks is not None:
+                objects.append(Copied(name, state, marks, size_bytes))
+                state = None
+            yield 1 + len(encoded) // BYTES_PER_COST
+    return objects, seen

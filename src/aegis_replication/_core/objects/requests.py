@@ -1,0 +1,107 @@
+"""The requests of clients about objects, and their answers. docs/wire.md lists them."""
+
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from aegis_replication._core.objects.records import Piece
+from aegis_replication._core.objects.version_vectors import Marks, Number
+from aegis_replication.errors import InvalidArgument, LimitExceeded
+from aegis_replication.vector_clock.codec import is_unicode
+
+NAME_BYTES_MAX: Final = 1024
+WINDOW: Final = 1024  # so many updates of one session may be without an answer
+WAIT_MS_MAX: Final = 5000  # for which a node keeps a Wait
+LEAVE_MS: Final = 10_000  # for which a node refuses updates after a Leave
+ROWS_PER_PAGE: Final = 500
+
+Level: TypeAlias = Literal["one", "quorum", "all"]
+
+
+class _Request(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An array of a tag, the name of an object, and further fields."""
+
+    name: str
+
+
+class Open(_Request, frozen=True, tag="open"):
+    """Open a session, which ends with the node's process. The result is its id."""
+
+
+class Update(_Request, frozen=True, tag="update"):
+    """Call a method that changes the object, once for each `sequence` of a session."""
+
+    kind: str
+    call: bytes  # see `methods.encode_call`
+    needs: Marks  # the node refuses unless it has these changes
+    session: bytes
+    sequence: Number
+    floor: Number  # the lowest sequence whose answer the client still waits for
+
+
+class Query(_Request, frozen=True, tag="query"):
+    """Call a method that reads the object. The result is in the form of `values.pack`."""
+
+    kind: str
+    call: bytes
+    needs: Marks
+
+
+class Wait(_Request, frozen=True, tag="wait"):
+    """Wait for at most `wait_ms`. The result is None if the goal was reached, else the members that are missing.
+
+    * "spread": as many members as `level` says have the changes `marks`.
+    * "gathered": this node has all that as many members had when the request came.
+    * "changed": the object has a change beyond `marks`.
+
+    The level "one" is about the asked node. Without name and type, a wait is about no object in particular.
+    """
+
+    kind: str
+    goal: Literal["spread", "gathered", "changed"]
+    level: Level
+    marks: Marks
+    wait_ms: Number
+
+
+class Listing(_Request, frozen=True, tag="list"):
+    """List a page of the objects whose names begin with `name`, behind the name and type `after`."""
+
+    after: tuple[str, str] = ("", "")
+
+
+class Export(_Request, frozen=True, tag="export"):
+    """Ask for a piece of a copy of all objects, which is made when the first piece is asked for. The name is empty."""
+
+    transfer: Number  # drawn by the client
+    position: Number
+
+
+class Import(_Request, frozen=True, tag="import"):
+    """Bring a piece of an exported copy. With the last one the copy is merged. The name is empty."""
+
+    transfer: Number
+    piece: Piece
+
+
+class Leave(_Request, frozen=True, tag="leave"):
+    """Refuse updates for LEAVE_MS. The answer's marks are all changes of the node. The name is empty."""
+
+
+Changing: TypeAlias = Open | Update | Import | Leave
+Reading: TypeAlias = Query | Wait | Listing | Export
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True):
+    """The reply to each request: its result, and the changes that the client has seen or made by it."""
+
+    result: Any = None
+    marks: Marks = {}
+
+
+def check_name(name: object) -> None:
+    """Raise InvalidArgument or LimitExceeded unless `name` can name an object."""
+    if not isinstance(name, str) or not name or not is_unicode(name):
+        raise InvalidArgument(f"object name {name!r}: give text, such as 'visits'")
+    if (size := len(name.encode())) > NAME_BYTES_MAX:
+        raise LimitExceeded("the name of an object", size, NAME_BYTES_MAX)

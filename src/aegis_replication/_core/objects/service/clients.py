@@ -1,0 +1,262 @@
+"""Answers the requests of clients about objects, and recognises updates that come again."""
+
+from collections import OrderedDict
+from collections.abc import Callable, Generator
+from hashlib import blake2b
+from math import inf
+from random import Random
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication._core.objects import methods
+from aegis_replication._core.objects.records import BYTES_PER_COST, Work, digest_of
+from aegis_replication._core.objects.requests import (
+    LEAVE_MS,
+    ROWS_PER_PAGE,
+    WINDOW,
+    Answer,
+    Changing,
+    Export,
+    Import,
+    Leave,
+    Open,
+    Query,
+    Reading,
+    Update,
+    Wait,
+    check_name,
+)
+from aegis_replication._core.objects.service.gossip import Gossip
+from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.transfers import Transfers
+from aegis_replication._core.objects.service.waits import Waits
+from aegis_replication._core.objects.store import ObjectStore
+from aegis_replication._core.objects.values import pack
+from aegis_replication._core.objects.version_vectors import covers
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.events import Requested
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.errors import (
+    UNDECODABLE,
+    AegisError,
+    ContextNotSeen,
+    DiskFull,
+    InvalidCommand,
+    LimitExceeded,
+    NodeBehind,
+    Overloaded,
+    Unavailable,
+    WrongObjectType,
+)
+
+_Outcome: TypeAlias = tuple[int, Any]  # the status of a reply, and what goes with it
+
+_RESULT_BYTES_MAX: Final = 7 * 1024 * 1024  # so that a reply fits the smallest limit for packets
+_ERROR_CHARACTERS_MAX: Final = 500
+_DECODERS: Final[dict[int, "msgspec.msgpack.Decoder[Any]"]] = {
+    wire.OBJECT_UPDATE: msgspec.msgpack.Decoder(Changing),
+    wire.OBJECT_QUERY: msgspec.msgpack.Decoder(Reading),
+}
+_STATUSES: Final = {
+    WrongObjectType: wire.WRONG_TYPE,
+    NodeBehind: wire.BEHIND,
+    ContextNotSeen: wire.BEHIND,
+    DiskFull: wire.DISK_FULL,
+    Overloaded: wire.OVERLOADED,
+    Unavailable: wire.DROPPED,
+}
+
+
+class _Session(msgspec.Struct):
+    """The updates of one client that may come again."""
+
+    floor: int = 0
+    refusals: dict[int, _Outcome | None] = {}  # by sequence; None: it was carried out
+
+
+class Clients:
+    """The clients of one node's objects.
+
+    Sessions end with the process. A later one couldn't know that an update was never carried out: its directory may be
+    an older copy, while the peers have the change.
+    """
+
+    __slots__ = (
+        "_gossip",
+        "_home",
+        "_log",
+        "_random",
+        "_sessions",
+        "_store",
+        "_waits",
+        "_departure",
+        "_leaving_until_ms",
+        "transfers",
+    )
+
+    def __init__(
+        self,
+        home: Replica,
+        store: ObjectStore,
+        log: OwnLog,
+        gossip: Gossip,
+        waits: Waits,
+        random: Random,
+        departure: Callable[[], str],
+    ) -> None:
+        self._home, self._store, self._log, self._gossip, self._waits = home, store, log, gossip, waits
+        self._random, self._departure = random, departure
+        self._leaving_until_ms = -inf
+        self.transfers = Transfers(store, log)
+        self._sessions: OrderedDict[bytes, _Session] = OrderedDict()  # the least recently used comes first
+
+    def on_request(self, event: Requested) -> Work:
+        """Carry out a request, and have it answered."""
+        caller, cost = (event.connection, event.number), len(event.body) // BYTES_PER_COST
+        try:
+            match request := _decode(event):
+                case Update():
+                    outcome = yield from self._update_once(request)
+                case Query():
+                    outcome = wire.OK, (yield from self._query(request))
+                case Wait():
+                    self._check_wait(request)
+                    self._waits.add(caller, request, self._home.now_ms)
+                    return
+                case Open():
+                    outcome = wire.OK, Answer(self._open())
+                case Export() | Import() | Leave():
+                    outcome = wire.OK, (yield from self._operate(request))
+                case _:
+                    self._check_member()
+                    outcome = wire.OK, Answer(self._store.page(request.name, request.after, ROWS_PER_PAGE))
+                    cost += len(self._store.objects) // 256
+        except AegisError as error:
+            outcome = _refusal(error)
+        reply = reply_with(caller, *outcome)
+        self._log.reply(reply)
+        yield cost + len(reply[1]) // (16 * BYTES_PER_COST)
+
+    def _operate(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
+        """Carry out an operator's request about all objects, and return its answer."""
+        self._check_member()
+        now_ms = self._home.now_ms
+        if isinstance(request, Export):
+            piece = self.transfers.give(request, now_ms)
+            yield piece.size_bytes // BYTES_PER_COST
+            return Answer(piece)
+        if isinstance(request, Import):
+            self._check_writable()
+            yield from self.transfers.take(request, now_ms)
+            return Answer()
+        self._leaving_until_ms = now_ms + LEAVE_MS
+        return Answer(None, self._store.seen)
+
+    def _open(self) -> bytes:
+        """Open a session, and return its id."""
+        session = blake2b(self._random.randbytes(32), digest_size=16).digest()  # so no id betrays the next
+        self._sessions[session] = _Session()
+        if len(self._sessions) > self._store.limits.sessions:
+            self._sessions.popitem(last=False)
+        return session
+
+    def _update_once(self, update: Update) -> Generator[int, None, _Outcome]:
+        """Carry out an update unless its sequence has an outcome already, and return that outcome."""
+        session = self._sessions.get(update.session)
+        if session is None:
+            return wire.SESSION_EXPIRED, f"node {self._home.node} was restarted, or has forgotten the session"
+        self._sessions.move_to_end(update.session)
+        for sequence in range(session.floor, min(update.floor, session.floor + WINDOW)):
+            session.refusals.pop(sequence, None)
+        session.floor = max(session.floor, update.floor)
+        if not session.floor <= update.sequence < session.floor + WINDOW:
+            return wire.REFUSED, f"sequence {update.sequence} is outside the window of its session"
+        call, store = methods.decode_call(update.call), self._store
+        if update.sequence not in session.refusals:
+            session.refusals[update.sequence] = yield from self._update(update, call)
+        if refusal := session.refusals[update.sequence]:
+            return refusal
+        marks = store.marks_of((update.name, update.kind))
+        if call.method in methods.COUNTING:
+            marks = {store.actor: marks.get(store.actor, 0)}
+        return wire.OK, Answer(None, marks)
+
+    def _update(self, update: Update, call: methods.Call) -> Generator[int, None, _Outcome | None]:
+        """Carry out an update, and have its change logged and pushed. Returns its refusal, if it is refused."""
+        home, store = self._home, self._store
+        try:
+            check_name(update.name)
+            self._check_current(update)
+            self._check_writable()
+            change = yield from store.update(update.name, update.kind, call, home.wall_ms)
+        except AegisError as error:
+            return _refusal(error)
+        if change is not None:
+            self._log.add_change(store.actor, store.seen[store.actor], change)
+            self._gossip.push(store.seen[store.actor], change)
+            yield len(change) // BYTES_PER_COST
+        return None
+
+    def _query(self, query: Query) -> Generator[int, None, Answer]:
+        """Return the answer to a query."""
+        self._check_current(query)
+        stored = self._store.find(query.name, query.kind)
+        call = methods.decode_call(query.call)
+        if call.method == "digest":
+            return Answer((yield from digest_of(stored.replica.delta())), stored.marks)
+        yield from methods.prepare(stored.replica, call)
+        result = msgspec.msgpack.encode(pack(methods.query(stored.replica, call)))
+        if call.method not in methods.LOOKUPS or query.kind == "ORMap":
+            yield stored.walking_cost
+        if len(result) > _RESULT_BYTES_MAX:
+            raise LimitExceeded(f"the value of object {query.name!r}", len(result), _RESULT_BYTES_MAX)
+        return Answer(msgspec.Raw(result), stored.marks)
+
+    def _check_member(self) -> None:
+        """Raise Unavailable unless this node is a member: else it gets neither changes nor the rules for users."""
+        if self._home.node not in self._home.raft.configuration.members:
+            raise Unavailable(f"node {self._home.node} is no member of the cluster: ask another node")
+
+    def _check_writable(self) -> None:
+        """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
+        home = self._home
+        if home.full:
+            raise DiskFull(f"node {home.node} takes no updates: {home.full}")
+        if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self._departure():
+            raise Unavailable(f"node {home.node} takes no updates: {why}. Ask another node")
+
+    def _check_current(self, request: Update | Query) -> None:
+        """Raise NodeBehind if the client has seen or made changes of the object that this node lacks."""
+        self._check_member()
+        if request.needs and not covers(self._store.seen, request.needs):
+            raise NodeBehind(
+                f"node {self._home.node} doesn't have all that this client has seen or written of {request.name!r} "
+                "yet: try again, or make a new client to go on without it"
+            )
+
+    def _check_wait(self, request: Wait) -> None:
+        """Raise an AegisError unless a request may wait here."""
+        self._check_member()
+        if request.name or request.kind:
+            check_name(request.name)
+            methods.type_of(request.kind)
+        if not self._waits.has_room_for(request):
+            raise Overloaded(f"too many requests wait for objects at node {self._home.node}: send fewer at a time")
+
+
+def _decode(event: Requested) -> Changing | Reading:
+    """Return the request of an event. Raises InvalidCommand."""
+    try:
+        request: Changing | Reading = _DECODERS[event.kind].decode(event.body)
+    except (*UNDECODABLE, KeyError) as error:
+        raise InvalidCommand(f"not a request about objects that this program knows ({error}): upgrade it") from None
+    return request
+
+
+def _refusal(error: AegisError) -> _Outcome:
+    """Return how a client is told of an error."""
+    if isinstance(error, LimitExceeded):
+        return wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit)
+    return _STATUSES.get(type(error), wire.INVALID), str(error)[:_ERROR_CHARACTERS_MAX]

@@ -1,0 +1,306 @@
+"""How the changes of objects reach all nodes.
+
+A node pushes its own changes at once, and says every second which changes it has. A node that lacks some fetches them
+from one peer at a time: out of that peer's history, or else as a copy. Any message may be lost, doubled or late.
+"""
+
+from collections.abc import Callable, Iterator
+from math import inf
+from random import Random
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.records import BYTES_PER_COST, Piece, Run, Work
+from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.store import ObjectStore
+from aegis_replication._core.objects.version_vectors import Marks, Number, advance, covers
+from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
+
+ROUND_MS: Final = 1000.0
+_SILENT_MS: Final = 3 * ROUND_MS  # nothing is pushed to a peer that has said nothing for so long
+_RETRY_MS: Final = (200.0, 400.0, 800.0, 800.0)  # after each Wanted without an answer; then the fetch is given up
+_COPY_TRIES: Final = 12  # for one piece of a copy, which would have to begin again
+_FORGET_MS: Final = 15 * ROUND_MS  # until a silent peer is forgotten, and a copy that nobody fetches
+_UNREADABLE_PAUSE_MS: Final = 10 * ROUND_MS
+
+
+class Seen(msgspec.Struct, array_like=True, tag=3):
+    """The changes that are on the sender's disk."""
+
+    seen: Marks
+    question: Number = 0  # unless 0: the receiver is to answer with its own Seen
+    answer: Number = 0  # the question that this one answers
+
+
+class Wanted(msgspec.Struct, array_like=True, tag=4):
+    """Asks for changes beyond `seen`, or for a further piece of the copy that this fetch has begun."""
+
+    fetch: Number
+    seen: Marks
+    position: Number
+
+
+class Found(msgspec.Struct, array_like=True, tag=5):
+    """Answers a Wanted with changes, with a piece of a copy, or with neither."""
+
+    fetch: Number
+    runs: list[Run] = []
+    piece: Piece | None = None
+    copy: Number = 0  # the number of the piece's copy
+
+
+decode_gossip: Final = msgspec.msgpack.Decoder(Run | Seen | Wanted | Found).decode
+
+
+class _Copy(msgspec.Struct):
+    """A copy that a peer is fetching."""
+
+    fetch: int
+    number: int  # drawn at random
+    piece: Piece  # sent last
+    rest: Iterator[Piece]
+    asked_ms: float
+
+
+class Peer(msgspec.Struct):
+    """A node's knowledge of one peer."""
+
+    heard_ms: float
+    seen: Marks = {}  # as far as it has said
+    answer: Seen = msgspec.field(default_factory=lambda: Seen({}))  # to the latest question that it has answered
+    copy: _Copy | None = None
+    compared_ms: float = -inf  # when the changes that it lacks were last weighed against a copy
+    paused_until_ms: float = 0.0  # nothing is fetched from it before
+
+
+class _Fetch(msgspec.Struct):
+    """The fetch that is under way."""
+
+    peer: NodeId
+    number: int
+    due_ms: float = 0.0  # when Wanted is sent, or sent again
+    tries: int = 0
+    pieces: list[Piece] = []
+    copy: int = 0  # the number of the copy that `pieces` belong to
+
+    def is_other_copy(self, found: Found) -> bool:
+        """Return whether the peer has begun a second copy for this fetch, as after a restart. Pieces must not mix."""
+        return bool(self.pieces) and found.copy != self.copy
+
+
+class Gossip:
+    """One node's side of the exchange. `warn` is told of what a peer has sent and this node can't take."""
+
+    __slots__ = (
+        "_fetch",
+        "_log",
+        "_own",
+        "_random",
+        "_round_due_ms",
+        "_store",
+        "_warn",
+        "copies",
+        "has_news",
+        "peers",
+        "question",
+    )
+
+    def __init__(self, store: ObjectStore, log: OwnLog, random: Random, warn: Callable[[str], None]) -> None:
+        self._store, self._log, self._random, self._warn = store, log, random, warn
+        self.peers: dict[NodeId, Peer] = {}
+        self._own: Run | None = None  # changes that aren't pushed yet
+        self._fetch: _Fetch | None = None
+        self._round_due_ms = 0.0
+        # The last question. It begins anywhere, so that an answer to an earlier process fits none of this one.
+        self.question = random.getrandbits(60)
+        self.has_news = False  # whether a peer has said something since the last `advance`
+        self.copies = 0  # that this process has merged
+
+    @property
+    def due_ms(self) -> float:
+        """When `advance` has something to do at the latest."""
+        return min(self._round_due_ms, self._fetch.due_ms if self._fetch else inf)
+
+    def push(self, number: int, change: bytes) -> None:
+        """Have this node's next change sent to all peers."""
+        if self._own is None:
+            self._own = Run(self._store.actor, number, [])
+        self._own.changes.append(change)
+
+    def ask(self, connected: list[NodeId]) -> None:
+        """Ask all peers which changes they have now."""
+        self.question += 1
+        self._log.send(connected, Seen(self._store.seen, self.question))
+
+    def advance(self, connected: list[NodeId], now_ms: float, *, has_room: bool) -> None:
+        """Send what is due to the `connected` peers. Without room on the disk, nothing is fetched."""
+        new = [node for node in connected if node not in self.peers]
+        self.peers.update({node: Peer(now_ms) for node in new})
+        if self._own is not None:
+            self._log.send([node for node in connected if now_ms - self.peers[node].heard_ms < _SILENT_MS], self._own)
+            self._own = None
+        is_round = now_ms >= self._round_due_ms
+        if is_round:
+            self._round_due_ms = now_ms + ROUND_MS
+            self._forget(connected, now_ms)
+        if not self._store.seen:  # nodes without objects say nothing, so silence means nothing yet
+            for node in connected:
+                self.peers[node].heard_ms = now_ms
+        elif is_round or new:
+            self._log.send(connected if is_round else new, Seen(self._store.seen))
+        self._go_on_fetching(connected if has_room else [], now_ms)
+        self.has_news = False
+
+    def _forget(self, connected: list[NodeId], now_ms: float) -> None:
+        """Forget the peers that are gone, and the copies that aren't fetched any more."""
+        for node, peer in [*self.peers.items()]:
+            if node not in connected and now_ms - peer.heard_ms > _FORGET_MS:
+                del self.peers[node]
+            elif peer.copy is not None and now_ms - peer.copy.asked_ms > _FORGET_MS:
+                peer.copy = None
+
+    def _go_on_fetching(self, sources: list[NodeId], now_ms: float) -> None:
+        """Give up a fetch that gets no answer, begin one if a peer is ahead, and send the Wanted that is due."""
+        fetch, seen = self._fetch, self._store.seen
+        if fetch is not None:
+            is_in_vain = now_ms >= fetch.due_ms and fetch.tries >= (_COPY_TRIES if fetch.pieces else len(_RETRY_MS))
+            if is_in_vain or fetch.peer not in sources:
+                sources = [node for node in sources if node != fetch.peer]
+                if fetch.peer in self.peers:
+                    self.peers[fetch.peer].seen = {}
+                fetch, self.has_news = None, True
+        if fetch is None and self.has_news:
+            ready = [node for node in sources if now_ms >= self.peers[node].paused_until_ms]
+            if ahead := [node for node in ready if not covers(seen, self.peers[node].seen)]:
+                fetch = _Fetch(self._random.choice(ahead), self._random.getrandbits(60))
+        self._fetch = fetch
+        if fetch is not None and now_ms >= fetch.due_ms:
+            fetch.due_ms = now_ms + _RETRY_MS[min(fetch.tries, len(_RETRY_MS) - 1)]
+            fetch.tries += 1
+            self._log.send([fetch.peer], Wanted(fetch.number, {} if fetch.pieces else seen, len(fetch.pieces)))
+
+    # --- messages ---
+
+    def on_message(self, source: NodeId, body: bytes, now_ms: float, *, has_room: bool) -> Work:
+        """Take a peer's message. Without room on the disk, changes are left for later."""
+        peer = self.peers.get(source) or self.peers.setdefault(source, Peer(now_ms))
+        peer.heard_ms = now_ms
+        try:
+            message = decode_gossip(body)
+        except UNDECODABLE as error:
+            self._refuse(source, peer, error)
+            return
+        if isinstance(message, Seen):
+            self._on_seen(source, peer, message)
+        elif isinstance(message, Wanted):
+            self._log.send([source], self._find(peer, message))
+            yield self._store.limits.message_bytes // BYTES_PER_COST
+        elif isinstance(message, Found) and has_room:
+            yield from self._on_found(source, peer, message)
+        elif has_room:
+            yield from self._learn(source, peer, message)
+            advance(peer.seen, {message.actor: message.last})  # so a gap is fetched
+        self.has_news = True
+
+    def _on_seen(self, source: NodeId, peer: Peer, message: Seen) -> None:
+        """Note what a peer has, and answer its question."""
+        peer.seen = dict(message.seen)
+        if peer.answer.answer < message.answer <= self.question:
+            peer.answer = message
+        if message.question:
+            self._log.send([source], Seen(self._store.seen, answer=message.question))
+
+    def _find(self, peer: Peer, wanted: Wanted) -> Found:
+        """Return the answer to a Wanted."""
+        store, copy = self._store, peer.copy
+        if copy is not None and copy.fetch == wanted.fetch:
+            copy.asked_ms = peer.heard_ms
+            if wanted.position == copy.piece.position + 1:
+                copy.piece = next(copy.rest, copy.piece)
+            return Found(wanted.fetch, piece=copy.piece, copy=copy.number)
+        if wanted.position:
+            return Found(wanted.fetch)
+        lacked = {actor: had + 1 for actor, last in store.seen.items() if (had := wanted.seen.get(actor, 0)) < last}
+        if self._prefers_copy(peer, wanted.seen, lacked):
+            return self._begin_copy(peer, wanted)
+        runs, left_bytes = [], store.limits.message_bytes
+        for actor, first in lacked.items():
+            # Each actor gets a share: the changes of one may be unreadable for the peer.
+            run = store.history.run_from(actor, first, store.limits.message_bytes // len(lacked))
+            if run is None:
+                return self._begin_copy(peer, wanted)
+            if left_bytes > 0:
+                runs.append(run)
+                left_bytes -= sum(map(len, run.changes))
+        return Found(wanted.fetch, runs)
+
+    def _prefers_copy(self, peer: Peer, known: Marks, lacked: Marks) -> bool:
+        """Return whether a copy is smaller than the changes from `lacked` on. Seldom looks at all objects."""
+        store = self._store
+        count = sum(store.seen[actor] - first + 1 for actor, first in lacked.items())
+        if count < store.limits.many_changes or peer.heard_ms < peer.compared_ms + _FORGET_MS:
+            return False
+        peer.compared_ms = peer.heard_ms
+        return store.estimate_copy_bytes(known) < sum(store.history.bytes_from(*each) for each in lacked.items())
+
+    def _begin_copy(self, peer: Peer, wanted: Wanted) -> Found:
+        """Begin a copy for a peer, and return the answer with its first piece."""
+        pieces = self._store.freeze(wanted.seen)
+        peer.copy = _Copy(wanted.fetch, self._random.getrandbits(60), next(pieces), pieces, peer.heard_ms)
+        return Found(wanted.fetch, piece=peer.copy.piece, copy=peer.copy.number)
+
+    def _on_found(self, source: NodeId, peer: Peer, found: Found) -> Work:
+        """Take the answer to a Wanted. The pieces of a copy are put aside until the last one has come."""
+        fetch, piece = self._fetch, found.piece
+        if fetch is not None and fetch.number != found.fetch:
+            fetch = None
+        if piece is not None:
+            if fetch is None or piece.position != len(fetch.pieces):
+                return
+            if fetch.is_other_copy(found):
+                self._fetch = None
+                return
+            fetch.copy = found.copy
+            fetch.pieces.append(piece)
+            if piece.seen is None:
+                fetch.due_ms, fetch.tries = 0.0, 0
+                return
+        if fetch is not None:
+            fetch.due_ms = inf
+        for run in found.runs:
+            yield from self._learn(source, peer, run)
+        if fetch is not None:
+            if piece is not None:
+                yield from self._take_copy(source, peer, fetch.pieces)
+            elif not found.runs:
+                peer.seen = {}
+            self._fetch = None
+
+    def _learn(self, source: NodeId, peer: Peer, run: Run) -> Work:
+        """Merge and log those changes of a run that follow what the store has without a gap."""
+        store = self._store
+        for number, change in enumerate(run.changes, run.first):
+            if store.is_next(run.actor, number):
+                try:
+                    stored = store.learn(run.actor, number, change)
+                except Exception as error:  # a change that ended its receivers would take the keys down with them
+                    self._refuse(source, peer, error)
+                    return
+                self._log.add_change(run.actor, number, change)
+                yield from store.after_learning(stored, change)
+
+    def _take_copy(self, source: NodeId, peer: Peer, pieces: list[Piece]) -> Work:
+        """Merge and log a whole copy, unless a part of it is unreadable."""
+        try:
+            yield from self._log.take_copy(pieces)
+        except (InvalidArgument, IncompatibleVersion, ActorReused) as error:
+            self._refuse(source, peer, error)
+        else:
+            self.copies += 1
+
+    def _refuse(self, source: NodeId, peer: Peer, error: Exception) -> None:
+        """Leave out what a peer has sent, and fetch nothing from it for a while."""
+        peer.paused_until_ms = peer.heard_ms + _UNREADABLE_PAUSE_MS
+        self._warn(f"can't take changes of objects from {source}; if that runs a later program, upgrade: {error}")

@@ -1,0 +1,195 @@
+"""The objects of one node as a part of its engine: takes the events of the own group, and returns effects."""
+
+from base64 import urlsafe_b64encode
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from random import Random
+from typing import Any, Final
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.records import Work
+from aegis_replication._core.objects.service.clients import Clients
+from aegis_replication._core.objects.service.gossip import Gossip
+from aegis_replication._core.objects.service.own_log import OwnLog, ReadPieces
+from aegis_replication._core.objects.service.waits import Waits
+from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication._core.replica.events import Event, Persisted, Received, Requested, SnapshotFailed, SnapshotSaved
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.log import RecoveredGroup
+
+_JOB_BYTES: Final = 512  # what a queued request or message counts for, beside its body
+_LONG_STEP_COST: Final = 256  # no further step follows such a one in the same turn
+_WARNING_PAUSE_MS: Final = 60_000.0
+
+
+def new_actor(random: Random) -> str:
+    """Return the name under which one process changes objects: 66 random bits."""
+    return urlsafe_b64encode(random.randbytes(9)).decode()[:11]
+
+
+class ObjectService:
+    """Does one job after another, a bounded amount at a time. `home` tells the time, the members and who is connected.
+
+    `random` must differ for each process, also for one that starts on a copy of a directory. `departure` returns why
+    the node is leaving the cluster, or "".
+    """
+
+    __slots__ = (
+        "_clients",
+        "_has_used_turn",
+        "_home",
+        "_is_stirred",
+        "_jobs",
+        "_queued_bytes",
+        "_waits",
+        "_warn_ms",
+        "_warnings",
+        "gossip",
+        "is_loading",
+        "log",
+        "store",
+        "warning",
+    )
+
+    def __init__(
+        self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
+    ) -> None:
+        self._home = home
+        self.store = ObjectStore(new_actor(random), limits or ObjectLimits())
+        self.log = OwnLog(home.node, self.store)
+        self.gossip = Gossip(self.store, self.log, random, self._warn)
+        self._waits = Waits(home.node, self.store, self.log, self.gossip)
+        self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random, departure)
+        self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
+        self._queued_bytes = 0
+        self._is_stirred = False  # whether an event has come since the last `collect`
+        self._has_used_turn = False
+        self.is_loading = False
+        self.warning = ""  # the last one
+        self._warnings: list[RoleChanged] = []  # for the node's log
+        self._warn_ms = -inf  # when the next one may be logged
+
+    def load(self, found: RecoveredGroup, pieces: ReadPieces) -> None:
+        """Load the objects from the disk before any other job."""
+        self.is_loading = True
+        self._jobs.append((self._load(found, pieces), 0))
+
+    def _load(self, found: RecoveredGroup, pieces: ReadPieces) -> Work:
+        """Load the objects. Raises CorruptRecord for damage if there is no other member to fetch them from."""
+        yield from self.log.load(found, pieces)
+        if damage := self.log.damage:
+            if self._home.raft.configuration.members <= {self._home.node}:
+                raise damage
+            self._warn(f"{damage.what}: fetches objects from its peers; changes that only this node had may be lost")
+        self.is_loading = False
+
+    def handle(self, event: Event, effects: Effects) -> None:
+        """Take an event of the own group."""
+        home, self._is_stirred = self._home, True
+        match event:
+            case Requested():
+                if not self._queue(self._clients.on_request(event), event.body):
+                    why = f"too many requests about objects wait at node {home.node}: send fewer at a time"
+                    effects.replies.append(reply_with((event.connection, event.number), wire.OVERLOADED, why))
+            case Received(source, _, wire.Gossip(body)):
+                self._queue(self.gossip.on_message(source, body, home.now_ms, has_room=not home.full), body)
+            case Persisted():
+                self.log.on_persisted(event.number)
+            case SnapshotSaved():
+                self.log.on_saved(event.meta, event.size_bytes)
+            case SnapshotFailed():
+                self.log.on_saved(None)
+
+    def begin_turn(self) -> None:
+        """Note that Raft has had its turn, so that work may go on after a long step."""
+        self._has_used_turn = False
+
+    def _queue(self, job: Work, body: bytes) -> bool:
+        """Queue the job for a request or message, unless too many wait; return whether it was queued."""
+        if self._queued_bytes >= self.store.limits.queued_bytes:
+            return False
+        self._jobs.append((job, _JOB_BYTES + len(body)))
+        self._queued_bytes += _JOB_BYTES + len(body)
+        return True
+
+    @property
+    def has_more(self) -> bool:
+        """Whether there is work for another turn at once, although no event comes."""
+        return self._is_stirred or (bool(self._jobs) and self.log.has_room)
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the engine must call `collect` at the latest."""
+        return min(self.gossip.due_ms, self._waits.due_ms) if self._may_speak else inf
+
+    @property
+    def _may_speak(self) -> bool:
+        """Whether the store is in a state to tell of, and the disk keeps up."""
+        return self.store.is_whole and not self.is_loading and self.log.has_room
+
+    def collect(self, effects: Effects) -> None:
+        """Do what can be done now, and add to `effects` what the host is to do."""
+        home = self._home
+        if not self.has_more and home.now_ms < self.deadline_ms:
+            return
+        self._is_stirred = False
+        connected = self._connected()
+        self._clients.transfers.forget_idle(home.now_ms)
+        if self.log.has_room and not self._has_used_turn:
+            self._work()
+        if self._may_speak:
+            has_news = self.gossip.has_news
+            self.gossip.advance(connected, home.now_ms, has_room=not home.full)
+            self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_news=has_news)
+        self.log.write(effects)
+        for durable in self.log.release():
+            effects.replies += durable.replies
+            effects.messages += [message for message in durable.messages if message[0] in connected]
+            effects.snapshot_requests += durable.snapshot_requests
+        effects.changes += self._warnings
+        self._warnings = []
+
+    def _connected(self) -> list[NodeId]:
+        """Return the connected peers whose program knows objects."""
+        told = self._home.raft.introductions
+        return [node for node in told if told[node].features & wire.SERVES_OBJECTS and node != self._home.node]
+
+    def _work(self) -> None:
+        """Go on with the jobs for one step. A snapshot is taken between two of them, never within a copy."""
+        left = self.store.limits.step_cost
+        while self._jobs and left > 0:
+            for cost in self._jobs[0][0]:
+                left -= cost
+                if left <= 0:
+                    self._has_used_turn = cost >= _LONG_STEP_COST
+                    return
+            left -= 1
+            self._queued_bytes -= self._jobs.popleft()[1]
+            if self.log.is_snapshot_due:
+                self.log.save()
+                return
+
+    def _warn(self, text: str) -> None:
+        """Show a warning in the node's status, and at most one a minute in its log."""
+        home, raft = self._home, self._home.raft
+        self.warning = text[:1000]
+        if home.now_ms >= self._warn_ms:
+            self._warn_ms = home.now_ms + _WARNING_PAUSE_MS
+            self._warnings.append(RoleChanged(home.group, raft.term, raft.role, raft.leader, self.warning, True))
+
+    def status(self) -> dict[str, Any]:
+        """Return what operators see of the node's objects."""
+        store = self.store
+        return {
+            "count": len(store.objects),
+            "changes": sum(store.seen.values()),
+            "actors": len(store.seen),
+            "history_bytes": store.history.size_bytes,
+            "copies": self.gossip.copies,
+            "sent_bytes": self.log.sent_bytes,
+            "warning": self.warning,
+        }

@@ -1,0 +1,91 @@
+"""Exports and imports: copies of all objects that a client takes or brings, piece by piece.
+
+An import is merged like a peer's copy. Actors are unique over all clusters, so no change counts twice.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from aegis_replication._core.objects.records import Piece, Work
+from aegis_replication._core.objects.requests import Export, Import
+from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.store import ObjectStore
+from aegis_replication._core.objects.version_vectors import covers
+from aegis_replication.errors import LimitExceeded, Overloaded, Unavailable
+
+TRANSFERS_MAX: Final = 4
+IDLE_MS_MAX: Final = 30_000.0
+_PIECE_BYTES_MAX: Final = 2 * 1024 * 1024  # each becomes an entry of the log
+
+
+class _Transfer(msgspec.Struct):
+    """An export or import that is under way."""
+
+    asked_ms: float = 0.0
+    pieces: list[Piece] = []  # of an import: all that have come; of an export: the one that was sent last
+    size_bytes: int = 0  # of an import
+    rest: Iterator[Piece] | None = None  # of an export
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the last piece has passed."""
+        return bool(self.pieces) and self.pieces[-1].seen is not None
+
+
+class Transfers:
+    """The exports and imports at one node. Each of their requests may come again."""
+
+    __slots__ = ("_log", "_open", "_store")
+
+    def __init__(self, store: ObjectStore, log: OwnLog) -> None:
+        self._store, self._log = store, log
+        self._open: dict[int, _Transfer] = {}
+
+    def give(self, request: Export, now_ms: float) -> Piece:
+        """Return the piece that a client asks for."""
+        transfer = self._find(request.transfer, request.position, now_ms)
+        if transfer.rest is None:
+            transfer.rest = self._store.freeze({})
+            transfer.pieces = [next(transfer.rest)]
+        elif request.position == transfer.pieces[0].position + 1:
+            transfer.pieces = [next(transfer.rest, transfer.pieces[0])]
+        return transfer.pieces[0]
+
+    def take(self, request: Import, now_ms: float) -> Work:
+        """Keep a piece, and with the last one merge the copy unless the store has all its changes."""
+        piece, size_bytes = request.piece, len(msgspec.msgpack.encode(request.piece))
+        if piece.seen is not None and covers(self._store.seen, piece.seen):
+            self._open.pop(request.transfer, None)
+            return
+        if size_bytes > _PIECE_BYTES_MAX:
+            raise LimitExceeded("a piece of an import", size_bytes, _PIECE_BYTES_MAX)
+        transfer = self._find(request.transfer, piece.position, now_ms)
+        if piece.position != len(transfer.pieces):
+            return
+        transfer.size_bytes += size_bytes
+        if transfer.size_bytes > self._store.limits.import_bytes:
+            raise LimitExceeded("an import", transfer.size_bytes, self._store.limits.import_bytes)
+        transfer.pieces.append(piece)
+        if transfer.is_over:
+            del self._open[request.transfer]
+            yield from self._log.take_copy(transfer.pieces)
+
+    def forget_idle(self, now_ms: float) -> None:
+        """Forget the transfers whose clients ask no more."""
+        if self._open:
+            self._open = {id: each for id, each in self._open.items() if now_ms - each.asked_ms < IDLE_MS_MAX}
+
+    def _find(self, id: int, position: int, now_ms: float) -> _Transfer:
+        """Return a transfer; position 0 begins one. Raises Unavailable or Overloaded."""
+        if id not in self._open:
+            if position:
+                raise Unavailable("the node was restarted meanwhile, or has waited too long: begin again")
+            if len(self._open) >= TRANSFERS_MAX:
+                self._open = {other: each for other, each in self._open.items() if not each.is_over}
+            if len(self._open) >= TRANSFERS_MAX:
+                raise Overloaded(f"{TRANSFERS_MAX} exports and imports are under way at this node: try again later")
+            self._open[id] = _Transfer()
+        self._open[id].asked_ms = now_ms
+        return self._open[id]

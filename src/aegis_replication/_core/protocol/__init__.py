@@ -1,0 +1,1 @@
+"""The wire protocol: packets, requests and replies."""

@@ -1,0 +1,135 @@
+"""Requests about the members of a group, and the answers: changes, hand-overs of leadership, leases, the members."""
+
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.changes import (
+    AddLearner,
+    Demote,
+    MemberChange,
+    Promote,
+    Remove,
+    Replace,
+    SetAddress,
+)
+from aegis_replication.errors import (
+    UNDECODABLE,
+    AegisError,
+    ChangePending,
+    ChangeRefused,
+    InvalidArgument,
+    LearnerLags,
+    MemberExists,
+    ProtocolError,
+    UnknownMember,
+    WouldLoseQuorum,
+)
+
+
+class Members(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="members"):
+    """Ask who the members are, and how far each is."""
+
+
+class Transfer(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="transfer"):
+    """Hand leadership over to `target`; None: to the most suitable other voter."""
+
+    target: NodeId | None = None
+
+
+class Jointly(msgspec.Struct, frozen=True, array_like=True, tag="jointly"):
+    """Make a change through a joint configuration, also where one step would do."""
+
+    change: AddLearner | Promote | Demote | Remove | Replace | SetAddress
+
+
+class SetLease(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="lease"):
+    """Switch on or off that the group's leader answers reads by lease."""
+
+    is_on: bool
+
+
+AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease
+
+
+class MemberRow(msgspec.Struct, frozen=True):
+    """One member of a cluster, as the leader sees it."""
+
+    # The names of the fields are API: `aegis node list -o json` prints them.
+
+    node: NodeId
+    role: str  # "voter", "learner", "joining" (a learner that will be a voter), "leaving" (a voter of the old half)
+    is_leader: bool
+    match_index: int  # the last log entry that is surely on its disk
+    lag_entries: int  # so many entries it doesn't have yet
+    is_level: bool  # whether it has caught up with the log
+    silent_ms: float | None  # time since the leader heard it last; None: never
+    replaces: NodeId | None  # the voter whose place it will take; None: it takes nobody's
+    priority: int  # how much it wants to lead
+    address: str  # where other nodes connect
+    client_address: str  # where clients connect
+    incarnation: str  # of its data directory, in hexadecimal; "" while unknown
+    format_highest: int = 0  # the newest format that it can read and write; 0: it isn't connected and can't say
+    refused: str = ""  # why the leader refuses its connections, and what to do; "": it doesn't
+
+
+class MemberList(msgspec.Struct, frozen=True):
+    """The members of a cluster, as its leader sees them. Returned by `Client.members` and by changes of members."""
+
+    group: int
+    leader: NodeId
+    term: int
+    configuration_index: int  # the log entry that made these nodes the members
+    is_joint: bool  # whether a change of several voters is half done
+    pending: str  # why no change can begin now; "" when one can
+    members: tuple[MemberRow, ...]
+    lease_ms: int = 0  # for how long voters that heard the leader elect nobody else; 0: leases are off
+    format: int = 1  # of the log and snapshots; rises by itself when all members know the next one
+
+    def find(self, node: NodeId) -> MemberRow | None:
+        """Return the row of `node`, or None if it isn't a member."""
+        return next((row for row in self.members if row.node == node), None)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_REQUESTS: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(AdminRequest)
+_LISTS: "msgspec.msgpack.Decoder[MemberList]" = msgspec.msgpack.Decoder(MemberList)
+
+
+def encode_admin(request: AdminRequest) -> bytes:
+    """Return the body of an ADMIN request."""
+    return _encode(request)
+
+
+def decode_admin(body: bytes) -> AdminRequest:
+    """Return the request in the body of an ADMIN request. Raises InvalidArgument if there is none."""
+    try:
+        request: AdminRequest = _REQUESTS.decode(body)
+    except UNDECODABLE as error:
+        raise InvalidArgument(f"not a request about members: {error}") from None
+    return request
+
+
+def encode_members(members: MemberList) -> bytes:
+    """Return the body of the reply to an ADMIN request."""
+    return _encode(members)
+
+
+def decode_members(body: bytes) -> MemberList:
+    """Return the members in the body of a reply. Raises ProtocolError if there are none."""
+    try:
+        return _LISTS.decode(body)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed list of members: {error}") from None
+
+
+_REFUSALS: Final[dict[str, type[AegisError]]] = {
+    kind.__name__: kind
+    for kind in (ChangePending, ChangeRefused, LearnerLags, MemberExists, UnknownMember, WouldLoseQuorum)
+}
+
+
+def refusal(name: str, text: str) -> AegisError:
+    """Return the error with which a leader refused a change, from its class's name and its text."""
+    return _REFUSALS.get(name, ChangeRefused)(text)

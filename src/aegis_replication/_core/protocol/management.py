@@ -1,0 +1,174 @@
+"""Requests about the shards of a cluster, and the answers: routes for clients, and what operators see and order."""
+
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.map import Shard, Strategy
+from aegis_replication.shard.planning import Move, NodeState
+
+
+class Routes(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to ROUTES: the shard map as one node knows it."""
+
+    revision: LogIndex  # of the catalog: the higher one is the newer
+    strategy: Strategy
+    shards: list[Shard]
+    addresses: dict[NodeId, str]  # where clients connect, as far as the node knows
+
+
+# --- requests of operators, to the catalog's leader -----------------------------------------------------------------
+
+
+class _Request(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An array that begins with a tag. Each request may be repeated, and is answered with a ShardOverview."""
+
+
+class Describe(_Request, frozen=True, tag="describe"):
+    """Change nothing."""
+
+
+class SetNodeState(_Request, frozen=True, tag="node"):
+    """Drain a node, decommission it ("leaving"), or call either off ("up")."""
+
+    node: NodeId
+    state: Literal["up", "draining", "leaving"]
+    is_dry_run: bool = False
+
+
+class MoveReplica(_Request, frozen=True, tag="move"):
+    """Move the replica of `shard` from the node `source` to the node `target`."""
+
+    shard: GroupId
+    source: NodeId
+    target: NodeId
+    is_dry_run: bool = False
+
+
+class SplitShard(_Request, frozen=True, tag="split"):
+    """Split `shard` unless it is past `generation`. The new shard begins at the key `at`; None: in the middle."""
+
+    shard: GroupId
+    generation: int
+    at: bytes | None = None
+    is_dry_run: bool = False
+
+
+class Rebalance(_Request, frozen=True, tag="rebalance"):
+    """Move replicas and leaders until they are balanced, also where `auto_rebalance` is off."""
+
+    is_dry_run: bool = False
+
+
+class SetPolicy(_Request, frozen=True, tag="policy"):
+    """Change settings in the catalog. None leaves a setting as it is."""
+
+    auto_rebalance: bool | None = None
+    replace_after_ms: int | None = None
+    split_bytes: int | None = None
+
+
+ManagementRequest: TypeAlias = Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy
+
+# --- the answer; the names of its fields are API --------------------------------------------------------------------
+
+
+class ShardRow(msgspec.Struct, frozen=True):
+    """One shard, as the catalog's leader sees it."""
+
+    id: GroupId
+    voters: tuple[NodeId, ...]  # the nodes that should hold it; the first of them should lead
+    copies: tuple[NodeId, ...]  # the nodes that hold it as voters, and answer
+    leader: NodeId | None
+    keys: int
+    size_bytes: int  # of one replica's snapshot and log
+    start: bytes = b""  # its first token; with "range" that is a key
+    generation: int = 1  # rises with each split
+
+
+class NodeRow(msgspec.Struct, frozen=True):
+    """One node, as the catalog's leader sees it."""
+
+    node: NodeId
+    state: NodeState
+    is_answering: bool
+    silent_ms: float  # since its last report, or since the catalog's leader was elected
+    host: str
+    zone: str
+    replicas: int  # how many it has to keep now
+    leaders: int
+    size_bytes: int
+    freeing: int  # replicas that have moved away and aren't freed yet
+
+
+class MoveRow(msgspec.Struct, frozen=True):
+    """A move that is under way."""
+
+    shard: GroupId
+    sources: tuple[NodeId, ...]  # lose their replica
+    targets: tuple[NodeId, ...]  # get one
+    why: str
+    copied_bytes: int
+    size_bytes: int
+
+
+class ShardOverview(msgspec.Struct, frozen=True):
+    """The shards and nodes of a cluster. After a dry run: as they would be if the request had been accepted."""
+
+    revision: LogIndex
+    sharding: Sharding
+    shards: tuple[ShardRow, ...]
+    nodes: tuple[NodeRow, ...]
+    under_replicated: tuple[GroupId, ...]  # shards with fewer copies than the replication factor
+    moving: tuple[MoveRow, ...]
+    planned: tuple[Move, ...]  # not begun yet; one that keeps the set of voters only names another leader
+    remaining_s: float  # an estimate for all of `moving` and `planned`
+    moves: int  # replicas that were copied to another node since the cluster began
+    moved_bytes: int
+    notes: tuple[str, ...]  # for people: what the manager waits for, and what it can't reach
+    splitting: tuple[GroupId, ...] = ()  # shards that are to split, or whose new part isn't settled yet
+    splits: int = 0  # since the cluster began
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether nothing moves, splits or is planned, and each shard has a leader: the wanted one, if it answers."""
+        return not (self.moving or self.planned or self.splitting) and all(
+            row.leader in row.voters and (row.leader == row.voters[0] or row.voters[0] not in row.copies)
+            for row in self.shards
+        )
+
+
+_REQUESTS: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(ManagementRequest)
+
+
+def encode_management(request: ManagementRequest) -> bytes:
+    """Return the body of a MANAGE request."""
+    return msgspec.msgpack.encode(request)
+
+
+def decode_management(body: bytes) -> ManagementRequest:
+    """Return the request in the body of a MANAGE request. Raises InvalidArgument if there is none."""
+    try:
+        request: ManagementRequest = _REQUESTS.decode(body)
+    except UNDECODABLE as error:
+        raise InvalidArgument(f"not a request about shards: {error}") from None
+    return request
+
+
+def decode_overview(body: bytes) -> ShardOverview:
+    """Return the overview in the reply to a MANAGE request. Raises ProtocolError if there is none."""
+    try:
+        return msgspec.msgpack.decode(body, type=ShardOverview)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed overview of shards: {error}") from None
+
+
+def decode_routes(body: bytes) -> Routes:
+    """Return the routes in the reply to a ROUTES request. Raises ProtocolError if there are none."""
+    try:
+        return msgspec.msgpack.decode(body, type=Routes)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed routes: {error}") from None

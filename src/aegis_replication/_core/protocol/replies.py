@@ -1,0 +1,57 @@
+"""Replies to clients as packets: one for each caller, with the result or with the reason why there is none."""
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import ConnectionNumber
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import AegisError, InvalidArgument, LimitExceeded
+from aegis_replication.state_machine.base import Failure
+
+Caller: TypeAlias = tuple[ConnectionNumber, int]
+"""Who waits for a reply: the number of a client's connection, and the number that the client gave its request."""
+
+Reply: TypeAlias = tuple[ConnectionNumber, bytes]
+"""A packet for a client, behind the number of the connection that it goes to."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def reply_with(caller: Caller, status: int, detail: Any) -> Reply:
+    """Return a reply with any status. `wire` lists the statuses and the `detail` that each one carries."""
+    connection, request = caller
+    return connection, wire.encode_reply(request, status, _encode(detail))
+
+
+reply_error = reply_with  # the name in earlier releases
+
+
+def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:
+    """Reply that a request is malformed or too large."""
+    if isinstance(error, LimitExceeded):
+        return reply_with(caller, wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit))
+    return reply_with(caller, wire.INVALID, str(error))
+
+
+def reply_refused(caller: Caller, error: AegisError) -> Reply:
+    """Reply that an operator's change or hand-over was refused."""
+    return reply_with(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))
+
+
+def reply_results(callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
+    """Add one reply for each caller to `replies`. A result that is a Failure becomes the error that it describes.
+
+    Every acknowledged command passes this loop, so it makes the packets of successes without further calls.
+    """
+    pack, encode = wire.REPLY_HEAD.pack, _encode
+    kind, ok = wire.REPLY, wire.OK
+    head_bytes = wire.REPLY_HEAD.size - wire.LENGTH.size  # a packet's length doesn't count itself
+    assert len(callers) == len(results), f"{len(results)} results for {len(callers)} commands"
+    for (connection, request), result in zip(callers, results, strict=True):
+        if type(result) is Failure:
+            replies.append((connection, wire.encode_reply(request, result.status, encode(result.detail))))
+            continue
+        body = encode(result)
+        replies.append((connection, pack(head_bytes + len(body), kind, request, ok) + body))

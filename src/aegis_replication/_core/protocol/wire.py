@@ -1,0 +1,563 @@
+"""Messages as bytes: the handshake, and the packets of peers and clients, with their limits. No sockets here.
+
+A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind and body. docs/wire.md draws all of it.
+"""
+
+from collections.abc import Callable
+from struct import Struct as Layout
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.messages import (
+    COMPARES_STATES,
+    AppendEntries,
+    AppendReply,
+    EntriesLacked,
+    EntriesWanted,
+    EntryFound,
+    InstallSnapshot,
+    Message,
+    ReadIndex,
+    ReadIndexReply,
+    RequestVote,
+    SnapshotReply,
+    StateDigest,
+    StateWanted,
+    TimeoutNow,
+    VoteReply,
+)
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Introduction
+from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
+from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
+from aegis_replication.shard.reports import Report, Settle
+
+PROTOCOL_LOWEST: Final = 1
+PROTOCOL_SHARDED: Final = 2  # the lowest that nodes of a sharded cluster speak, so that older programs stop at once
+PROTOCOL_HIGHEST: Final = 2
+
+
+class Gossip(msgspec.Struct, frozen=True, gc=False):
+    """A peer's message about objects. Only `_core.objects.service.gossip` reads its body."""
+
+    body: bytes
+
+
+PeerMessage: TypeAlias = Gossip | Message | Report | Settle
+
+MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
+LENGTH: Final = Layout("<I")
+HELLO_BYTES_MAX: Final = 4096
+
+# Kinds of packets: 0 to 15 and 48 to 63 of peers, 16 to 31 clients' requests, 32 to 47 replies, 255 the handshake.
+REQUEST_VOTE, VOTE_REPLY, APPEND, APPEND_REPLY, INSTALL_SNAPSHOT, SNAPSHOT_REPLY, TIMEOUT_NOW = range(1, 8)
+READ_INDEX, READ_INDEX_REPLY, ENTRIES_WANTED, ENTRY_FOUND, ENTRIES_LACKED = range(8, 13)
+NODE_MESSAGE: Final = 13  # between nodes, not replicas: an array that begins with a tag
+ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the other one answers with one
+PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
+PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
+PING: Final = 19  # answered by the client port; the requests that reach the node are in REQUESTS
+REPLY: Final = 32
+STATE_WANTED, STATE_DIGEST = range(48, 50)
+GOSSIP: Final = 50
+HELLO: Final = 255
+
+SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
+
+Route: TypeAlias = Literal[
+    "node",  # the node itself, without the engine
+    "machine",  # the state machine of the named group; for a shard, GENERATION precedes the body
+    "group",  # a service on the leader of the named group
+    "home",  # a service on the leader of the home group: the only group, or the catalog
+    "sharding",  # the sharded engine; a cluster without shards refuses the request
+    "objects",  # the node's replicated objects
+]
+"""The part of a node that handles a kind of request."""
+
+
+class Feature(NamedTuple):
+    """A capability that older nodes lack."""
+
+    bit: int  # in `Hello.features`
+    name: str  # completes "a program that knows no ..."
+
+
+class RequestKind(msgspec.Struct, frozen=True):
+    """How clients, ports, access control and the engine treat one kind of request."""
+
+    number: int  # on the wire
+    label: str  # for logs, which must not show keys or values
+    route: Route
+    large: bool = False  # may carry values, so the lower size limit for other requests doesn't apply
+    public: bool = False  # allowed for every user; otherwise admin-only, unless `Permissions` has a rule
+    audited: bool = False  # written to the audit log
+    mutates: bool = False  # may change state, so a lost reply leaves the outcome unknown
+    feature: Feature | None = None  # a client sends the request only to nodes that announce this feature
+
+
+REQUESTS: Final[dict[int, RequestKind]] = {}
+"""The kinds of requests that reach a node, by number."""
+
+
+def _add(kind: RequestKind) -> int:
+    """Add a row to REQUESTS, and return its number."""
+    assert kind.number not in (*REQUESTS, PING, REPLY, HELLO), f"packet kind {kind.number} is in use"
+    REQUESTS[kind.number] = kind
+    return kind.number
+
+
+_OBJECTS: Final = Feature(SERVES_OBJECTS, "objects")
+_USERS: Final = Feature(CHECKS_ACCESS, "users")
+
+COMMAND = _add(RequestKind(16, "a write", "machine", large=True, mutates=True))
+QUERY = _add(RequestKind(17, "a read", "machine", large=True))
+STATUS = _add(RequestKind(18, "a status request", "node", public=True))
+ADMIN = _add(RequestKind(20, "an order", "group", audited=True, mutates=True))
+READ = _add(RequestKind(21, "a read", "machine", large=True))
+BACKUP = _add(RequestKind(22, "a backup", "home", audited=True))
+ROUTES = _add(RequestKind(23, "a request for routes", "sharding", public=True))
+MANAGE = _add(RequestKind(24, "an order", "sharding", audited=True, mutates=True))
+OBJECT_UPDATE = _add(RequestKind(25, "an update of an object", "objects", large=True, mutates=True, feature=_OBJECTS))
+OBJECT_QUERY = _add(RequestKind(26, "a read of objects", "objects", large=True, feature=_OBJECTS))
+LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS))
+ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS))
+SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
+
+
+def routed_to(*routes: Route) -> tuple[int, ...]:
+    """Return the numbers of the request kinds that have one of these routes."""
+    return tuple(kind.number for kind in REQUESTS.values() if kind.route in routes)
+
+
+REQUEST_KINDS: Final = frozenset(REQUESTS)
+OBJECT_KINDS: Final = routed_to("objects")
+FEATURES: Final = COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
+"""The bits that this program sets in `Hello.features`."""
+
+REPORTS_ORIGIN: Final = 1 << 7
+"""In a client's `features`: it takes an origin notice. In a client port's: origin 0 means "in no cluster yet"."""
+ORIGIN_NOTICE: Final = 2**64 - 2  # the request number of the unrequested reply in which a node reports its origin
+
+
+# `Hello.refusal_code`, by which the refused program may decide. The text beside it is for people.
+(
+    REFUSED_UNTOLD,  # no refusal, or one by a program that sends no codes
+    REFUSED_FOR_GOOD,  # until somebody changes a directory, a configuration or a program
+    REFUSED_AS_SECOND,  # another process runs under this node's name: until that process has ended
+    REFUSED_WHEN_FULL,  # too many connections: until some of them have ended
+) = range(4)
+
+SECOND_PROCESS: Final = ": two on copies of one directory lose writes. Stop one, and empty its directory"
+"""The end of the text that goes with REFUSED_AS_SECOND. Never change it: programs that know no codes decide by it."""
+
+
+class Limits(msgspec.Struct, frozen=True, array_like=True):
+    """How large things may be, as each side says in its handshake. All follow from the limit for values."""
+
+    key_bytes: int = 64 * 1024
+    value_bytes: int = 1024 * 1024
+    request_bytes: int = 2 * 1024 * 1024  # a client's packet, which may hold a batch of writes
+    frame_bytes: int = 4 * 1024 * 1024  # an entry
+    packet_bytes: int = 8 * 1024 * 1024  # a peer's packet, with several entries or a chunk of a snapshot
+
+
+class Hello(msgspec.Struct, frozen=True):
+    """The handshake: the first packet of each side. Nothing else is parsed before it.
+
+    It carries a node's `Introduction`, in fields of the same names, and what only the connection needs. Their order is
+    that of the bytes, so a new field comes last.
+    """
+
+    role: str  # "peer" or "client"
+    lowest: int  # protocol version
+    highest: int  # protocol version
+    cluster: str = ""  # empty when a client takes any
+    node: NodeId = ""  # who sends this
+    incarnation: int = 0
+    target: NodeId = ""  # whom the caller means to reach
+    client_address: str = ""
+    features: int = 0
+    limits: Limits = Limits()
+    refusal: str = ""  # why the sender closes the connection, and what to do; "" if it doesn't
+    peer_address: str = ""
+    priority: int = 1
+    configuration: int = 0  # index of the entry that holds it
+    format_highest: int = FORMAT_LOWEST
+    has_log: bool = False
+    origin: int = 0
+    process: int = 0  # another number each time that a node starts; 0: not told
+    configuration_term: int = 0  # of the entry that holds the configuration
+    refusal_code: int = REFUSED_UNTOLD  # one of the codes above, with `refusal`
+    commands: bytes = b""
+    python: str = ""
+    is_sharded: bool = False
+    sharding: str = ""
+
+
+_HELLO_ENCODER = msgspec.msgpack.Encoder()
+_HELLO_DECODER = msgspec.msgpack.Decoder(Hello)
+
+
+def encode_hello(hello: Hello) -> bytes:
+    """Return a handshake's packet. It begins with MAGIC, so that other bytes are recognised at once."""
+    body = MAGIC + _HELLO_ENCODER.encode(hello)
+    return LENGTH.pack(len(body) + 1) + bytes([HELLO]) + body
+
+
+def decode_hello(kind: int, body: bytes) -> Hello:
+    """Return the handshake in a packet of `kind`. Raises ProtocolError for anything else."""
+    if kind != HELLO or not body.startswith(MAGIC):
+        raise ProtocolError("the first packet is not an aegis handshake: is this port the right one?")
+    try:
+        return _HELLO_DECODER.decode(memoryview(body)[len(MAGIC) :])
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:  # also: no UTF-8; nested beyond all measure
+        raise ProtocolError(f"malformed handshake: {error}") from None
+
+
+def is_refused_as_second(hello: Hello) -> bool:
+    """Return whether `hello` refuses this node only because another process runs under its name."""
+    if hello.refusal_code == REFUSED_UNTOLD:
+        return SECOND_PROCESS in hello.refusal
+    return hello.refusal_code == REFUSED_AS_SECOND
+
+
+def own_hello(cluster: str, node: NodeId, introduction: Introduction, limits: Limits) -> Hello:
+    """Return the handshake in which a node says `introduction` of itself."""
+    return Hello(
+        "peer",
+        PROTOCOL_SHARDED if introduction.is_sharded else PROTOCOL_LOWEST,
+        PROTOCOL_HIGHEST,
+        cluster=cluster,
+        node=node,
+        limits=limits,
+        **_hello_fields(introduction),
+    )
+
+
+def with_introduction(own: Hello, introduction: Introduction) -> Hello:
+    """Return `own` with what its node says of itself now.
+
+    The commands stay as they are: a running program reads no others, and a transport may have had no room for them.
+    """
+    return msgspec.structs.replace(own, **{**_hello_fields(introduction), "commands": own.commands})
+
+
+def encode_origin_notice(origin: int) -> bytes:
+    """Return the packet that reports a node's origin to a client that connected before the node knew it."""
+    return encode_reply(ORIGIN_NOTICE, OK, origin.to_bytes(8, "little"))
+
+
+def read_introduction(hello: Hello) -> Introduction:
+    """Return what the node that sent `hello` says of itself."""
+    facts = {name: getattr(hello, name) for name in _SHARED_FIELDS}
+    return Introduction(configuration=EntryId(hello.configuration_term, hello.configuration), **facts)
+
+
+_SHARED_FIELDS: Final = tuple(name for name in Introduction.__struct_fields__ if name != "configuration")
+"""The fields that Introduction and Hello have in common, under one name. An entry's id is two numbers in Hello."""
+
+
+def _hello_fields(introduction: Introduction) -> dict[str, Any]:
+    """Return the fields of Hello that carry an introduction."""
+    entry = introduction.configuration
+    facts = {name: getattr(introduction, name) for name in _SHARED_FIELDS}
+    return {**facts, "configuration": entry.index, "configuration_term": entry.term}
+
+
+def choose_version(mine: Hello, theirs: Hello) -> int:
+    """Return the highest protocol version that both sides know. Raises ProtocolError when there is none."""
+    version = min(mine.highest, theirs.highest)
+    if version < max(mine.lowest, theirs.lowest):
+        raise ProtocolError(
+            f"protocol versions {theirs.lowest} to {theirs.highest} there, {mine.lowest} to {mine.highest} here: "
+            "upgrade the older side"
+        )
+    return version
+
+
+# --- peers ----------------------------------------------------------------------------------------------------------
+
+_GROUP = Layout("<I")  # its number
+_APPEND = Layout("<IQQQQQI")  # group, term, previous term, previous index, commit, round, entry count
+_APPEND_PACKET = Layout("<IBIQQQQQI")
+_FOUND = Layout("<IBI")  # length, kind, group
+_INSTALL = Layout("<IBIQQQI")  # length, kind, group, term, offset, total bytes, meta bytes
+
+_ENCODER = msgspec.msgpack.Encoder()
+
+
+def _small_encoder(kind: int) -> Callable[[GroupId, Any], bytes]:
+    """Return a function that encodes messages of one kind as msgpack."""
+    head = Layout("<IBI")  # length, kind, group
+
+    def encode(group: GroupId, message: Any) -> bytes:
+        body = _ENCODER.encode(message)
+        return head.pack(len(body) + 5, kind, group) + body
+
+    return encode
+
+
+def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
+    """Return the packet of an append. Entries are sent as the frames that they have in the log."""
+    frames = [entry.frame for entry in message.entries]
+    previous = message.previous
+    size = _APPEND.size + 1 + sum(map(len, frames))
+    head = _APPEND_PACKET.pack(
+        size, APPEND, group, message.term, previous[0], previous[1], message.commit, message.round, len(frames)
+    )
+    return b"".join((head, *frames)) if frames else head
+
+
+def _encode_install(group: GroupId, message: InstallSnapshot) -> bytes:
+    """Return the packet of a snapshot's chunk."""
+    meta = _ENCODER.encode(message.meta)
+    size = _INSTALL.size - LENGTH.size + len(meta) + len(message.data)
+    head = _INSTALL.pack(size, INSTALL_SNAPSHOT, group, message.term, message.offset, message.total_bytes, len(meta))
+    return b"".join((head, meta, message.data))
+
+
+def _encode_found(group: GroupId, message: EntryFound) -> bytes:
+    """Return the packet of an entry that another node's disk has lost."""
+    frame = message.entry.frame
+    return _FOUND.pack(_FOUND.size - LENGTH.size + len(frame), ENTRY_FOUND, group) + frame
+
+
+_ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
+    Gossip: lambda _, message: LENGTH.pack(1 + len(message.body)) + bytes([GOSSIP]) + message.body,
+    RequestVote: _small_encoder(REQUEST_VOTE),
+    VoteReply: _small_encoder(VOTE_REPLY),
+    AppendEntries: _encode_append,
+    AppendReply: _small_encoder(APPEND_REPLY),
+    InstallSnapshot: _encode_install,
+    SnapshotReply: _small_encoder(SNAPSHOT_REPLY),
+    TimeoutNow: _small_encoder(TIMEOUT_NOW),
+    ReadIndex: _small_encoder(READ_INDEX),
+    ReadIndexReply: _small_encoder(READ_INDEX_REPLY),
+    EntriesWanted: _small_encoder(ENTRIES_WANTED),
+    EntryFound: _encode_found,
+    EntriesLacked: _small_encoder(ENTRIES_LACKED),
+    StateWanted: _small_encoder(STATE_WANTED),
+    StateDigest: _small_encoder(STATE_DIGEST),
+    Report: _small_encoder(NODE_MESSAGE),
+    Settle: _small_encoder(NODE_MESSAGE),
+}
+
+
+def encode_message(group: GroupId, message: PeerMessage) -> bytes:
+    """Return a peer's message as a whole packet, its length first."""
+    return _ENCODERS[type(message)](group, message)
+
+
+def is_bulk(message: PeerMessage) -> bool:
+    """Return whether others may overtake this message on its way: so heartbeats, votes and replies overtake entries."""
+    if type(message) is AppendEntries:
+        return bool(message.entries)
+    return type(message) in (InstallSnapshot, EntryFound, Gossip)
+
+
+def _decode_append(body: bytes) -> tuple[GroupId, Message]:
+    """Return the append in a packet, whose entries must follow one another."""
+    group, term, previous_term, previous_index, commit, round_, count = _APPEND.unpack_from(body)
+    entries: list[Entry] = []
+    offset = _APPEND.size
+    index = previous_index
+    for _ in range(count):
+        if len(body) - offset < FRAME_HEADER_BYTES:
+            raise ProtocolError(f"an append of {count} entries ends inside entry {len(entries)}")
+        after = offset + FRAME_HEADER_BYTES + read_frame_header(body, offset).payload_bytes
+        if after > len(body):
+            raise ProtocolError(f"an append of {count} entries ends inside entry {len(entries)}")
+        entry = decode_entry(body[offset:after], group=group)
+        index += 1
+        if entry.index != index or entry.term > term:
+            raise ProtocolError(f"entry {entry.id} where index {index} of at most term {term} must follow")
+        entries.append(entry)
+        offset = after
+    if offset != len(body):
+        raise ProtocolError(f"an append has {len(body) - offset} bytes after its last entry")
+    return group, AppendEntries(term, EntryId(previous_term, previous_index), commit, round_, tuple(entries))
+
+
+def _decode_install(body: bytes) -> tuple[GroupId, Message]:
+    """Return the snapshot's chunk in a packet."""
+    shape = Layout("<IQQQI")
+    group, term, offset, total_bytes, meta_bytes = shape.unpack_from(body)
+    if shape.size + meta_bytes > len(body):
+        raise ProtocolError(f"a snapshot's head of {meta_bytes} bytes ends past its packet")
+    head = _META_DECODER.decode(memoryview(body)[shape.size : shape.size + meta_bytes])
+    data = body[shape.size + meta_bytes :]
+    if not data or offset + len(data) > total_bytes:
+        raise ProtocolError(f"snapshot bytes [{offset}, {offset + len(data)}) of {total_bytes}")
+    return group, InstallSnapshot(term, head, offset, total_bytes, data)
+
+
+def _decode_found(body: bytes) -> tuple[GroupId, Message]:
+    """Return the entry in a packet."""
+    (group,) = _GROUP.unpack_from(body)
+    return group, EntryFound(decode_entry(body[_GROUP.size :], group=group))
+
+
+_META_DECODER = msgspec.msgpack.Decoder(InstallSnapshot.__annotations__["meta"])
+
+
+def _small_decoder(message: Any) -> Callable[[bytes], tuple[GroupId, Message]]:
+    """Return a function that decodes messages of this type from msgpack."""
+    decoder = msgspec.msgpack.Decoder(message)
+
+    def decode(body: bytes) -> tuple[GroupId, Message]:
+        (group,) = _GROUP.unpack_from(body)
+        return group, decoder.decode(memoryview(body)[_GROUP.size :])
+
+    return decode
+
+
+_DECODERS: dict[int, Callable[[bytes], tuple[GroupId, PeerMessage]]] = {
+    GOSSIP: lambda body: (OWN_GROUP, Gossip(bytes(body))),
+    REQUEST_VOTE: _small_decoder(RequestVote),
+    VOTE_REPLY: _small_decoder(VoteReply),
+    APPEND: _decode_append,
+    APPEND_REPLY: _small_decoder(AppendReply),
+    INSTALL_SNAPSHOT: _decode_install,
+    SNAPSHOT_REPLY: _small_decoder(SnapshotReply),
+    TIMEOUT_NOW: _small_decoder(TimeoutNow),
+    READ_INDEX: _small_decoder(ReadIndex),
+    READ_INDEX_REPLY: _small_decoder(ReadIndexReply),
+    ENTRIES_WANTED: _small_decoder(EntriesWanted),
+    ENTRY_FOUND: _decode_found,
+    ENTRIES_LACKED: _small_decoder(EntriesLacked),
+    STATE_WANTED: _small_decoder(StateWanted),
+    STATE_DIGEST: _small_decoder(StateDigest),
+    NODE_MESSAGE: _small_decoder(Report | Settle),
+}
+
+MESSAGE_KINDS: Final = frozenset(_DECODERS)
+"""The kinds of packets that hold a peer's message."""
+
+
+def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
+    """Return the group and the message of a peer's packet, given without length and kind.
+
+    Raises ProtocolError for whatever isn't one, and no other error.
+    """
+    decoder = _DECODERS.get(kind)
+    if decoder is None:
+        raise ProtocolError(f"packet kind {kind} is not one that peers send")
+    try:
+        return decoder(body)
+    except ProtocolError:
+        raise
+    except Exception as error:  # struct.error, msgspec's errors, an overflow: the bytes are not the protocol's
+        raise ProtocolError(f"malformed packet of kind {kind}: {error}") from None
+
+
+# --- clients --------------------------------------------------------------------------------------------------------
+
+REQUEST_HEAD: Final = Layout("<BIQ")  # kind, group, request number: what follows the length
+REQUEST_START: Final = Layout("<IBIQ")  # the same behind the length: all that stands before the body
+REPLY_HEAD: Final = Layout("<IBQB")  # length, kind, request number, status
+GENERATION: Final = Layout("<I")  # of the shard, before the body of each COMMAND, QUERY and READ to a shard
+_STALENESS = Layout("<I")  # ms
+ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed state
+
+# The status of a reply. OK comes with the result. The others are errors, with what the client needs to go on.
+(
+    OK,
+    NOT_LEADER,  # [leader id or nil, its client address or nil]; had no effect
+    OVERLOADED,  # text; had no effect
+    INVALID,  # text; the command or query is malformed
+    FAILED,  # [exception name, text]; a user's command raised, nothing changed
+    SESSION_EXPIRED,  # text; refused, never applied by this request
+    DROPPED,  # text; was in the log of a deposed leader and is gone, or a read could not be confirmed: had no effect
+    UNKNOWN,  # text; may or may not be applied (the node stops, or lost its place in the log)
+    NOT_AN_INTEGER,  # text
+    REFUSED,  # text; beyond the session's window, wrong epoch, locked: had no effect and leaves no trace
+    CHANGE_REFUSED,  # [error's name, text]; a change of members or a hand-over that can't be made as asked, or not now
+    DISK_FULL,  # text; the leader's disk has no room for more: had no effect
+    LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
+    MOVED,  # [the shard, if this node knows it]; the shard isn't here, or lags behind that generation: had no effect
+    UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect
+    DENIED,  # [text, how the user's sessions must begin or b""]; the user may not do this: had no effect
+    WRONG_TYPE,  # text; the name belongs to an object of another type: had no effect
+    BEHIND,  # text; the node lacks changes of the object that the client has seen: had no effect
+    OUTDATED,  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
+) = range(19)
+
+
+class Request(NamedTuple):
+    """A client's packet, taken apart. What `body` means depends on the kind."""
+
+    kind: int
+    group: GroupId
+    number: int  # which the client gave the request, and finds in the reply
+    body: bytes
+
+
+def encode_request(kind: int, group: GroupId, number: int, body: bytes) -> bytes:
+    """Return a client's request as a whole packet, its length first."""
+    return b"".join((LENGTH.pack(REQUEST_HEAD.size + len(body)), REQUEST_HEAD.pack(kind, group, number), body))
+
+
+def encode_read(max_staleness_ms: int, query: bytes) -> bytes:
+    """Return the body of a READ: a query for any replica, and how old its answer may be. 0 means linearizable."""
+    return _STALENESS.pack(max_staleness_ms) + query
+
+
+def decode_read(body: bytes) -> tuple[int, bytes]:
+    """Return how old the answer to a READ may be, in ms, and its query. Raises ProtocolError without them."""
+    if len(body) < _STALENESS.size:
+        raise ProtocolError(f"a read of {len(body)} bytes says not how old its answer may be")
+    return _STALENESS.unpack_from(body)[0], body[_STALENESS.size :]
+
+
+def encode_backup_read(snapshot: EntryId, offset: int) -> bytes:
+    """Return the body of a BACKUP that asks for a part of a snapshot's file. An empty body asks for a new snapshot."""
+    return _ENCODER.encode((snapshot.term, snapshot.index, offset))
+
+
+def decode_backup_read(body: bytes) -> tuple[EntryId, int]:
+    """Return which snapshot a BACKUP asks for, and from which byte on. Raises ProtocolError for anything else."""
+    try:
+        term, index, offset = _BACKUP_DECODER.decode(body)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed request for a backup: {error}") from None
+    if min(term, index, offset) < 0 or max(term, index, offset) >= 1 << 63:
+        raise ProtocolError(f"a backup of snapshot {term}:{index} from byte {offset}: no node has that")
+    return EntryId(term, index), offset
+
+
+_BACKUP_DECODER: "msgspec.msgpack.Decoder[tuple[int, int, int]]" = msgspec.msgpack.Decoder(tuple[int, int, int])
+
+
+def encode_reply(number: int, status: int, body: bytes) -> bytes:
+    """Return the reply to a client's request `number` as a whole packet, its length first. `body` is msgpack."""
+    return REPLY_HEAD.pack(10 + len(body), REPLY, number, status) + body
+
+
+def decode_reply(packet: bytes) -> tuple[int, int, bytes]:
+    """Return the request's number, the status and the msgpack body of a reply's packet, given without its length."""
+    if len(packet) < 10 or packet[0] != REPLY:
+        raise ProtocolError(
+            f"a reply was expected, packet kind {packet[0] if packet else None} of {len(packet)} bytes came"
+        )
+    return int.from_bytes(packet[1:9], "little"), packet[9], packet[10:]
+
+
+def split_packets(buffer: bytes | bytearray, limit: int) -> tuple[list[bytes], int]:
+    """Return the whole packets at the buffer's start, without their lengths, and how many bytes they took.
+
+    Raises LimitExceeded for a length of 0 or above `limit`, before anything is stored for the packet.
+    """
+    packets: list[bytes] = []
+    position, end = 0, len(buffer)
+    unpack = LENGTH.unpack_from
+    while end - position >= 4:
+        (size,) = unpack(buffer, position)
+        if size > limit or size < 1:
+            raise LimitExceeded("a packet", size, limit)
+        after = position + 4 + size
+        if after > end:
+            break
+        packets.append(bytes(buffer[position + 4 : after]))
+        position = after
+    return packets, position

@@ -1,0 +1,1 @@
+"""One Raft group on one node: proposals, reads and snapshots."""

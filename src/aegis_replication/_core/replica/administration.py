@@ -1,0 +1,180 @@
+"""Operators' requests to a leader: changes of members and hand-overs, each answered when it is done."""
+
+from math import ceil
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import (
+    AdminRequest,
+    Jointly,
+    MemberList,
+    MemberRow,
+    Members,
+    SetLease,
+    Transfer,
+    decode_admin,
+    encode_members,
+)
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_refused, reply_with
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.log import Entry
+
+WAITING_MAX = 1_000
+"""How many operators' requests may wait in one group. The next one is refused."""
+
+Replies = list[Reply]
+
+
+class Administration:
+    """The `Service` for ADMIN requests: membership changes, leadership transfers and the member list."""
+
+    __slots__ = ("_addresses", "_changes", "_handovers", "_raft", "_refused")
+
+    def __init__(self, raft: Raft, addresses: dict[NodeId, str]) -> None:
+        self._raft = raft
+        # Where the clients of each other node connect.
+        self._addresses = addresses
+        # Changes of members that wait to be committed: the index of each one's entry, and who asked for it.
+        self._changes: list[tuple[LogIndex, Caller]] = []
+        # Hand-overs that wait until the target leads, and who asked for them.
+        self._handovers: list[tuple[NodeId, Caller]] = []
+        # Members whose last connection was refused: the entry with the configuration that refused them, and why.
+        self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
+
+    def note_refusal(self, node: NodeId, reason: str) -> None:
+        """Remember why `node` is refused, "" if it isn't, so that operators see why a member doesn't catch up."""
+        if reason and node in self._raft.configuration.members:
+            self._refused[node] = (self._raft.configuration_index, reason)
+        else:
+            self._refused.pop(node, None)
+
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: Replies) -> None:
+        """Take an operator's request. It is answered at once if it is refused or needs no change."""
+        try:
+            request = decode_admin(body)
+            if len(self._changes) + len(self._handovers) >= WAITING_MAX:
+                raise ChangePending(f"{WAITING_MAX:,} requests about members wait already: ask again later")
+            self._start(request, caller, replies)
+        except InvalidArgument as error:
+            replies.append(reply_invalid(caller, error))
+        except (ChangePending, ChangeRefused) as error:
+            replies.append(reply_refused(caller, error))
+
+    def _start(self, request: AdminRequest, caller: Caller, replies: Replies) -> None:
+        """Start what an operator asks for, or answer at once if it is so already."""
+        raft = self._raft
+        entry: Entry | None = None
+        if isinstance(request, Transfer):
+            raft.transfer(request.target)
+            if raft.handover is not None:  # else this replica is the target
+                self._handovers.append((raft.handover.target, caller))
+                return
+        elif isinstance(request, SetLease):
+            entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
+        elif isinstance(request, Jointly):
+            entry = raft.propose_change(request.change, joint=True)
+        elif not isinstance(request, Members):
+            entry = raft.propose_change(request)
+        if entry is not None:
+            self._changes.append((entry.index, caller))
+        else:
+            self._reply_members(caller, replies)
+
+    def poll(self, now_ms: float, replies: Replies) -> bool:
+        """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
+        raft = self._raft
+        if raft.handover is None:
+            for target, caller in self._handovers:
+                text = (
+                    f"{target} did not take over: {raft.node} goes on leading. See how far {target} lags, and what its "
+                    "log says"
+                )
+                replies.append(reply_refused(caller, ChangeRefused(text)))
+            self._handovers.clear()
+        committed = 0 if raft.configuration.is_joint else raft.log.committed
+        waiting, self._changes = self._changes, []
+        for index, caller in waiting:
+            if index <= committed:
+                self._reply_members(caller, replies)
+            else:
+                self._changes.append((index, caller))
+        return bool(self._changes or self._handovers)
+
+    def fail_pending(self, replies: Replies) -> list[Caller]:
+        """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
+        for target, caller in self._handovers:
+            replies.append(reply_with(caller, wire.OK, target))
+        for _, caller in self._changes:
+            replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down first"))
+        self._handovers, self._changes = [], []
+        return []
+
+    # --- answers ---
+
+    def _reply_members(self, caller: Caller, replies: Replies) -> None:
+        """Answer a request with the members as they are now."""
+        replies.append((caller[0], wire.encode_reply(caller[1], wire.OK, encode_members(self.members()))))
+
+    def members(self) -> MemberList:
+        """Return the members as this leader sees them. Only a leader may be asked."""
+        raft = self._raft
+        role = raft.current_role
+        assert isinstance(role, Leader), f"{raft.node} is {raft.role}: only the leader knows how far the others are"
+        configuration = raft.configuration
+        return MemberList(
+            group=raft.group,
+            leader=raft.node,
+            term=raft.term,
+            configuration_index=raft.configuration_index,
+            is_joint=configuration.is_joint,
+            pending=role.membership.change_refusal(),
+            lease_ms=configuration.lease_ms,
+            format=configuration.format,
+            members=tuple(self._row(node, configuration, role) for node in sorted(configuration.members)),
+        )
+
+    def _row(self, node: NodeId, configuration: Configuration, role: Leader) -> MemberRow:
+        """Return what this leader knows of one member."""
+        raft = self._raft
+        is_own = node == raft.node
+        told = raft.introductions.get(node)
+        progress = role.replication.progress.get(node)
+        match = role.replication.matches.get(node, 0)
+        incarnation = configuration.incarnations.get(node, 0)
+        refused_by, refusal = self._refused.get(node, (0, ""))
+        return MemberRow(
+            node=node,
+            role=_role_of(node, configuration),
+            is_leader=is_own,
+            match_index=match,
+            lag_entries=max(0, raft.log.last_index - match),
+            is_level=is_own or (progress is not None and progress.has_caught_up),
+            silent_ms=0.0 if is_own else _silent_ms(role, node),
+            replaces=configuration.promotions.get(node) or None,
+            priority=raft.config.priority if is_own else (told.priority if told is not None else 1),
+            address=configuration.addresses.get(node) or (told.peer_address if told is not None else ""),
+            client_address=told.client_address if is_own and told is not None else self._addresses.get(node, ""),
+            incarnation=f"{incarnation:016x}" if incarnation else "",
+            format_highest=0 if told is None else told.format_highest,
+            refused=refusal if refused_by == raft.configuration_index else "",
+        )
+
+
+def _silent_ms(role: Leader, node: NodeId) -> float | None:
+    """Return for how long a follower hasn't answered; None if it never answered this leader."""
+    progress = role.replication.progress.get(node)
+    if progress is None or not (progress.match or progress.round):
+        return None
+    return round(role.state.now_ms - progress.heard_ms, 1)
+
+
+def _role_of(node: NodeId, configuration: Configuration) -> str:
+    """Return "voter", "learner", "joining" (a learner that becomes a voter) or "leaving"."""
+    if node in configuration.voters:
+        return "voter"
+    if node in configuration.learners and node not in configuration.outgoing:
+        return "joining" if node in configuration.promotions else "learner"
+    return "leaving"

@@ -1,0 +1,71 @@
+"""Clients' requests for a backup. Each waits for a snapshot that holds all that was acknowledged before it came."""
+
+from typing import Final
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication.errors import Overloaded
+from aegis_replication.log import Kind
+
+WAITING_MAX: Final = 16
+"""How many requests for a backup may wait in one group. The next one is refused."""
+
+
+class Backups:
+    """The `Service` for BACKUP requests that ask for a new snapshot."""
+
+    __slots__ = ("_raft", "_snapshots", "waiting")
+
+    def __init__(self, raft: Raft, snapshots: Snapshots) -> None:
+        self._raft, self._snapshots = raft, snapshots
+        # Each request, with the index of the entry that its snapshot must hold.
+        self.waiting: list[tuple[LogIndex, Caller]] = []
+
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
+        """Let a request wait for a snapshot, or refuse it.
+
+        It appends an empty entry. Once that is committed, it is certain that this replica led when the request came,
+        and a snapshot that holds it holds all that was acknowledged before.
+        """
+        if len(self.waiting) >= WAITING_MAX:
+            what = f"{WAITING_MAX} requests for a backup wait already: ask again later"
+            replies.append(reply_with(caller, wire.OVERLOADED, what))
+            return
+        try:
+            entry = self._raft.propose(Kind.NO_OP, b"")
+        except Overloaded as error:
+            replies.append(reply_with(caller, wire.OVERLOADED, str(error)))
+            return
+        self.waiting.append((entry.index, caller))
+
+    def poll(self, now_ms: float, replies: list[Reply]) -> bool:
+        """Send the newest snapshot's id to the callers whose entry it includes. Returns whether others still wait."""
+        saved = self._snapshots.newest
+        if saved is not None and (served := [caller for wanted, caller in self.waiting if wanted <= saved.index]):
+            reply_results(served, [(saved.term, saved.index)] * len(served), replies)
+            self.waiting = [each for each in self.waiting if each[0] > saved.index]
+        return bool(self.waiting)
+
+    def needs_snapshot(self, applied: LogIndex) -> bool:
+        """Whether a snapshot of the state after entry `applied` would serve a request that waits."""
+        return any(wanted <= applied for wanted, _ in self.waiting)
+
+    def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
+        """Refuse all requests, as a snapshot could not be saved. `full` says why if the disk has no room, else ""."""
+        for _, caller in self.waiting:
+            if full:
+                detail = ("DiskFull", f"the leader can't write a snapshot: {full}")
+                replies.append(reply_with(caller, wire.FAILED, detail))
+            else:
+                why = "the leader could not write a snapshot: its log says why"
+                replies.append(reply_with(caller, wire.DROPPED, why))
+        self.waiting = []
+
+    def fail_pending(self, replies: list[Reply]) -> list[Caller]:
+        """Drop all requests, and return their callers, who can ask the next leader."""
+        callers = [caller for _, caller in self.waiting]
+        self.waiting = []
+        return callers

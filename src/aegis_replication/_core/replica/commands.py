@@ -1,0 +1,236 @@
+"""Commands on one replica: a leader puts them into entries, each replica applies them, and the leader answers."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.ids import LogIndex, Term
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
+from aegis_replication._core.replica.comparison import StateComparison
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.intake import Intake
+from aegis_replication._core.replica.proposal_counts import ProposalCounts
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._core.replica.stamps import StampClock
+from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.log import Entry, Kind
+from aegis_replication.state_machine.base import DurableMachine, Machine, Steps, apply_in_steps, finish
+
+_QUICK_COMMIT_MS: Final = 3.0
+"""If commits take longer than this on average, two entries may be on their way at once."""
+
+_ENTRIES_IN_FLIGHT_MAX: Final = 2
+
+_SMOOTHING: Final = 0.1
+"""Weight of the newest commit in the running mean of how long commits take."""
+
+
+class _Waiting(msgspec.Struct, frozen=True):
+    """The callers whose commands are in one entry that this replica proposed and hasn't applied yet."""
+
+    term: Term
+    callers: list[Caller]  # in the order of the entry's commands
+    proposed_ms: float
+
+
+class Commands:
+    """The commands of one group on this node, and how far the machine has applied them."""
+
+    __slots__ = (
+        "_commit_ms",
+        "_comparison",
+        "_limits",
+        "_machine",
+        "_raft",
+        "_snapshots",
+        "_stamp_clock",
+        "_waiting",
+        "_waits",
+        "applied",
+        "halted",
+        "held_until",
+        "intake",
+        "pauses",
+        "proposals",
+        "unapplied",
+        "unfinished_entry",
+        "write_in_flight",
+    )
+
+    def __init__(
+        self,
+        raft: Raft,
+        machine: Machine,
+        limits: ReplicaLimits,
+        *,
+        applied: LogIndex,
+        now_ms: float,
+        snapshots: Snapshots,
+        comparison: StateComparison,
+        waits: LockWaits | None,
+    ) -> None:
+        self._waits = waits
+        self._raft, self._machine, self._limits = raft, machine, limits
+        self._snapshots, self._comparison = snapshots, comparison
+        self.intake = Intake(raft, limits)
+        self.proposals = ProposalCounts()
+        self._stamp_clock = StampClock(raft.log.last_stamp, now_ms)
+        # Entries proposed in this term as leader and not applied yet, by index.
+        self._waiting: dict[LogIndex, _Waiting] = {}
+        # Running mean of the time from proposing an entry to applying it.
+        self._commit_ms = 0.0
+        # Number of the last write that the host was given, until it is durable; then 0.
+        self.write_in_flight = 0
+        # How many backups of all shards keep this leader from proposing commands.
+        self.pauses = 0
+        # Committed entries that are not applied yet, in log order.
+        self.unapplied: deque[Entry] = deque()
+        # What is left of the first entry of `unapplied` if a turn ended within it. Until it is finished, the machine
+        # shows a part of that entry, and nobody may read the state.
+        self.unfinished_entry: Steps | None = None
+        # The last entry whose effect the machine shows. Only rises. Invariant: applied <= committed, and the newest
+        # snapshot <= applied unless one is being restored.
+        self.applied = applied
+        # Why nothing more is applied, such as a command of a later program; "" while commands are applied.
+        self.halted = ""
+        # No command is proposed before this entry is applied, since it may split the shard.
+        self.held_until: LogIndex = 0
+
+    # --- on the leader: into the log ---
+
+    def may_propose(self) -> bool:
+        """Whether the next entry may be proposed now. Until then commands gather, and the entry gets larger.
+
+        With quick networks and disks, one entry at a time costs the least work per command, and a command waits for
+        less than a commit takes. Where commits take long, two entries may be on their way at once.
+        """
+        if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
+            return False  # commands gather for as long as a flush, a pause, a hand-over or a split takes
+        if self._raft.configuration.needs_lift:
+            return False
+        waiting = self._waiting
+        return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)
+
+    def propose(self, now_ms: float, wall_ms: int) -> None:
+        """Put waiting commands into entries: one batch and one frame each, encoded once.
+
+        One turn proposes a bounded number of bytes, since all of them are sent and flushed before the next heartbeat
+        can leave. The other commands wait for the next turn.
+        """
+        intake, size_bytes = self.intake, 0
+        while intake.commands and size_bytes < self._limits.turn_bytes:
+            commands, callers = intake.next_batch()
+            payload = self._machine.join(commands)
+            size_bytes += len(payload)
+            entry = self._raft.propose(Kind.COMMANDS, payload, count=len(commands), stamp=self._stamp(now_ms, wall_ms))
+            self._waiting[entry.index] = _Waiting(entry.term, callers, now_ms)
+            self.proposals.proposed += len(commands)
+
+    def propose_alone(self, command: bytes, now_ms: float, wall_ms: int) -> None:
+        """Append a command of this leader's own. No other is proposed until it is applied."""
+        payload, stamp = self._machine.join([command]), self._stamp(now_ms, wall_ms)
+        self.held_until = self._raft.propose(Kind.COMMANDS, payload, count=1, stamp=stamp).index
+        self.proposals.proposed += 1
+
+    def _stamp(self, now_ms: float, wall_ms: int) -> int:
+        """Return the stamp of a new entry: milliseconds above a counter of 16 bits (`Entry.stamp`)."""
+        return self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16)) << 16
+
+    def refuse_waiting(self, reply: Callable[[Caller], Reply], effects: Effects) -> None:
+        """Answer the commands that are in no entry yet with `reply`, and forget them."""
+        callers = self.intake.drop_all()
+        self.proposals.refused += len(callers)
+        effects.replies.extend(map(reply, callers))
+
+    def abandon_entries(self, effects: Effects) -> None:
+        """Answer all callers that wait for an entry: this replica no longer leads, so the outcome is unknown here."""
+        why = "the leader stepped down first"
+        for waiting in self._waiting.values():
+            self.proposals.failed += len(waiting.callers)
+            effects.replies.extend(reply_with(caller, wire.UNKNOWN, why) for caller in waiting.callers)
+        self._waiting = {}
+        self.intake.taken = 0
+
+    # --- on every replica: out of the log ---
+
+    def apply(self, now_ms: float, effects: Effects) -> None:
+        """Apply committed entries in order, a bounded number of commands a turn, and answer who waits for them."""
+        unapplied, budget = self.unapplied, self._limits.apply_commands
+        while unapplied and budget > 0:
+            entry = unapplied[0]
+            assert entry.index == self.applied + 1, f"entry {entry.index} after applied {self.applied}"
+            results: Sequence[Any] = ()
+            if entry.kind == Kind.COMMANDS:
+                steps = self.unfinished_entry
+                if steps is None:
+                    steps, budget = apply_in_steps(self._machine, entry), budget - entry.count
+                try:
+                    while True:
+                        budget -= next(steps)
+                        if budget <= 0:
+                            self.unfinished_entry = steps
+                            return
+                except StopIteration as end:
+                    self.unfinished_entry, results = None, end.value
+                except IncompatibleVersion as error:
+                    self.halt(error)
+                    return
+            unapplied.popleft()
+            waiting = self._waiting.pop(entry.index, None) if self._waiting else None
+            if results and waiting is not None and waiting.term == entry.term:
+                if self._waits is None:
+                    reply_results(waiting.callers, results, effects.replies)
+                else:
+                    self._waits.answer(entry, waiting.callers, results, effects.replies)
+            self._stamp_clock.advance(now_ms, entry.stamp >> 16)
+            self._snapshots.on_applied(entry)
+            self.applied = entry.index
+            if waiting is not None:
+                self._finish_waiting(waiting, entry, now_ms, effects)
+            if self._comparison.stops_at(entry.index) or self._snapshots.is_planned_at(entry.index):
+                break
+
+    def _finish_waiting(self, waiting: _Waiting, entry: Entry, now_ms: float, effects: Effects) -> None:
+        """Count the commands that waited for the index of `entry`, which was just applied.
+
+        If a later leader's entry stands there, they were never applied, and their callers are told so.
+        """
+        self.intake.taken -= len(waiting.callers)
+        if waiting.term == entry.term:
+            took_ms = now_ms - waiting.proposed_ms
+            self._commit_ms += _SMOOTHING * (took_ms - self._commit_ms)
+            self.proposals.durations.observe(took_ms / 1000.0)
+        else:
+            self.proposals.failed += len(waiting.callers)
+            why = "a later leader's entry took its place"
+            effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in waiting.callers)
+
+    def halt(self, error: IncompatibleVersion) -> None:
+        """Apply nothing more: leaving out a command that this program can't read would make the replicas differ.
+
+        The log goes on, and another node leads. If there is no other member, raises `error`.
+        """
+        if self._raft.configuration.members <= {self._raft.node}:
+            raise error
+        self.halted = f"applies nothing more: {error}"
+        self._raft.halt(self.halted)
+
+    # --- when a snapshot takes the place of entries ---
+
+    def drop_unapplied(self) -> None:
+        """Forget the committed entries that a snapshot replaces, the one being applied among them."""
+        self.unapplied.clear()
+        if self.unfinished_entry is not None and isinstance(self._machine, DurableMachine):
+            finish(self.unfinished_entry)  # else its transaction would stay open
+            self.unfinished_entry = None
+
+    def go_on_from(self, index: LogIndex) -> None:
+        """Apply the entries behind `index` from now on: the machine shows the state of a snapshot taken there."""
+        self.applied, self.unfinished_entry = index, None
+        self.halted = ""  # a command that this program couldn't read lies before the snapshot

@@ -1,0 +1,278 @@
+"""Comparison of the replicas of a group while they run, to find one whose state differs from that of the rest.
+
+Replicas are equal because each carries out the same commands in the same order. A command that depends on more than the
+state and its arguments, or a bit that turns in memory, changes one replica alone, and nothing else would notice.
+
+Every few seconds the leader names the last entry of its log. A replica that has applied exactly that entry takes a copy
+of its state, as for a snapshot, digests it piece by piece between turns, and answers with the digest. One that has gone
+past the entry says so, and takes part the next time. The leader compares, and tells all replicas which of them differ.
+"""
+
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator
+from itertools import islice
+from math import inf
+from typing import Final
+
+import xxhash
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.messages import COMPARES_STATES, ComparisonMessage, StateDigest, StateWanted
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication.events import StatesAgree, StatesDiffer
+from aegis_replication.state_machine._user.member_programs import state_format
+from aegis_replication.state_machine.base import Machine, comparable_pieces
+
+SHARE: Final = 100
+"""The pause between two comparisons is this many times as long as the leader's digest took: they cost 1 % at most."""
+
+PATIENCE: Final = 6
+"""How long the others may take to answer: this many usual pauses, or leader's digests if those take longer."""
+
+TURN_BYTES: Final = 128 * 1024
+TURN_PIECES: Final = 200
+"""How much of a state is digested in one turn. Two bounds, as pieces may be large or small."""
+
+NAMED_MAX: Final = 16
+"""How many differing replicas one message names, so that it stays small."""
+
+
+class StateComparison:
+    """One replica's part in the comparisons: it digests its state, and as leader it also asks and compares."""
+
+    __slots__ = (
+        "_asker",
+        "_began_ms",
+        "_complaint",
+        "_current",
+        "_due_ms",
+        "_every_ms",
+        "_format",
+        "_machine",
+        "_pieces",
+        "_raft",
+        "_summed",
+        "_wanted",
+        "compared",
+        "differing",
+    )
+
+    def __init__(self, raft: Raft, machine: Machine, every_ms: float) -> None:
+        self._raft, self._machine, self._every_ms = raft, machine, every_ms
+        self._format = state_format(machine)
+        # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
+        self._wanted: LogIndex = 0
+        self._asker: NodeId = raft.node
+        # What is left of the copy that is being digested, the digest so far, and when it was begun.
+        self._pieces: Iterator[bytes] | None = None
+        self._summed = xxhash.xxh3_128()
+        self._began_ms = 0.0
+        # When this leader starts the next comparison, and the one under way. While another node leads: inf, and None.
+        self._due_ms = inf
+        self._current: Comparison | None = None
+        # Replicas known to be in another state, and the entry at which that was seen last.
+        self.differing: dict[NodeId, LogIndex] = {}
+        # The last problem with the state that was logged; each is logged once.
+        self._complaint = ""
+        # The last entry at which this replica's state was digested.
+        self.compared: LogIndex = 0
+
+    def stops_at(self, index: LogIndex) -> bool:
+        """Whether the state after entry `index` must be copied before the next entry is applied."""
+        return index == self._wanted and self._pieces is None
+
+    def is_at_work(self, applied: LogIndex) -> bool:
+        """Whether there is work for another turn at once, the machine being at entry `applied`."""
+        return self._pieces is not None or 0 < self._wanted <= applied
+
+    def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
+        """Take a peer's message: the leader's request for a digest, or a digest for this leader."""
+        if isinstance(message, StateWanted):
+            if source == self._raft.leader:
+                if message.index:
+                    self._set_wanted(message.index, source)
+                self._set_differing(dict(message.differing), effects)
+        elif self._current is not None and source in self._current.asked and message.index == self._current.index:
+            is_comparable = message.digest and message.format == self._format
+            self._current.answers[source] = message.digest if is_comparable else b""
+
+    def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
+        """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
+        self._wanted, self._asker, self._pieces = index, asker, None
+
+    def advance(self, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool) -> None:
+        """Do a bounded part of the work that the comparison needs now.
+
+        `is_whole` says whether the machine shows exactly the state after entry `applied`.
+        """
+        if self.differing:
+            self._forget_strangers(effects)
+        if self._raft.is_leader:
+            self._run_comparisons(now_ms, effects)
+        elif self._due_ms != inf:
+            self._due_ms, self._current = inf, None
+        try:
+            if self._pieces is not None:
+                self._digest_some(now_ms, effects)
+            elif self._wanted and applied >= self._wanted:
+                if applied > self._wanted or not is_whole:
+                    self._answer(b"", now_ms, effects)
+                else:
+                    self._began_ms, self._summed = now_ms, xxhash.xxh3_128()
+                    self._pieces = comparable_pieces(self._machine)
+        except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
+            self._answer(b"", now_ms, effects)
+            self._complain(f"the state can't be compared with that of other replicas: {error!r}", effects)
+
+    def _forget_strangers(self, effects: Effects) -> None:
+        """Forget nodes that are no longer members: if they are added again, it is with a new directory."""
+        members = self._raft.configuration.members
+        if not self.differing.keys() <= members:
+            self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)
+
+    def _digest_some(self, now_ms: float, effects: Effects) -> None:
+        """Digest the next pieces of the copy, as many as one turn may; after the last one, answer with the digest."""
+        assert self._pieces is not None, "no state is being digested"
+        is_over, size = True, 0
+        for piece in islice(self._pieces, TURN_PIECES):
+            is_over = False
+            self._summed.update(piece)
+            size += len(piece)
+            if size >= TURN_BYTES:
+                break
+        if is_over:
+            self.compared = self._wanted
+            self._answer(self._summed.digest(), now_ms, effects)
+
+    def _complain(self, text: str, effects: Effects) -> None:
+        """Log a problem, unless it was the last one logged."""
+        if text != self._complaint:
+            self._complaint = text
+            self._log(text, effects)
+
+    def _log(self, text: str, effects: Effects, *, is_alarming: bool = True) -> None:
+        """Have the host log one line about this replica."""
+        raft = self._raft
+        effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, text, is_alarming))
+
+    def _answer(self, digest: bytes, now_ms: float, effects: Effects) -> None:
+        """Give the leader the digest that it asked for; b"" if this replica can't give one."""
+        index, asker = self._wanted, self._asker
+        self._wanted, self._pieces = 0, None
+        if asker != self._raft.node:
+            effects.messages.append((asker, self._raft.group, StateDigest(index, self._format, digest)))
+        elif self._current is not None and self._current.index == index:
+            self._current.answers[asker] = digest
+            took_ms = now_ms - self._began_ms if digest else 0.0
+            self._current.pause_ms = max(self._every_ms, SHARE * took_ms)
+            self._current.until_ms = now_ms + PATIENCE * max(self._every_ms, took_ms)
+
+    # --- the leader's part ---
+
+    def _run_comparisons(self, now_ms: float, effects: Effects) -> None:
+        """End the comparison under way if its time has come, or else start the next one."""
+        if self._due_ms == inf:
+            self._due_ms = now_ms + self._every_ms / 5  # soon: the former leader's last one may have been cut off
+        connected = self._raft.introductions
+        if self._current is not None:
+            self._current.forget_removed(self._raft.configuration.members)
+            if self._current.is_over(connected, now_ms):
+                ended, self._current = self._current, None
+                self._due_ms = now_ms + ended.pause_ms
+                before = self.differing.keys()
+                self._set_differing(ended.find_differing(self._raft.configuration.members, self.differing), effects)
+                if self.differing.keys() != before:
+                    self._ask(0, ended.asked, effects)
+        elif now_ms >= self._due_ms:
+            self._due_ms = now_ms + self._every_ms
+            able = {node for node, told in connected.items() if told.features & COMPARES_STATES}
+            asked = able.intersection(self._raft.configuration.members) - {self._raft.node}
+            if asked and self._raft.node in able:
+                self._start_comparison(asked, effects)
+
+    def _start_comparison(self, asked: set[NodeId], effects: Effects) -> None:
+        """Ask all for a digest after the last entry of the log: nobody can have applied a later one."""
+        index = self._raft.log.last_index
+        self._current = Comparison(index, frozenset(asked))
+        self._set_wanted(index, self._raft.node)
+        self._ask(index, asked, effects)
+
+    def _ask(self, index: LogIndex, nodes: Iterable[NodeId], effects: Effects) -> None:
+        """Ask `nodes` for digests after entry `index` (0: for none), and tell them which replicas differ."""
+        wanted = StateWanted(index, tuple(sorted(self.differing.items())[:NAMED_MAX]))
+        effects.messages += [(node, self._raft.group, wanted) for node in sorted(nodes)]
+
+    # --- what is known ---
+
+    def _set_differing(self, differing: dict[NodeId, LogIndex], effects: Effects) -> None:
+        """Note which replicas differ. If they are others than before, tell operators and observers of this node."""
+        before, self.differing = self.differing, differing
+        if differing.keys() == before.keys():
+            return
+        group = self._raft.group
+        if differing:
+            self._log(self.describe(), effects)
+            effects.news.append(StatesDiffer(group, max(differing.values()), tuple(sorted(differing))))
+        else:
+            self._log("all replicas hold the same state again", effects, is_alarming=False)
+            effects.news.append(StatesAgree(group))
+
+    def describe(self) -> str:
+        """Say for operators which replicas differ and what to do; "" if none is known to differ."""
+        if not self.differing:
+            return ""
+        named, index = ", ".join(sorted(self.differing)), max(self.differing.values())
+        if 2 * len(self.differing) < len(self._raft.configuration.members):
+            return (
+                f"the state of {named} differs from that of the other replicas, seen at entry {index}: stop {named}, "
+                "remove it from the members, empty its directory, and add it again: the others fill it"
+            )
+        return (
+            f"the states of {named} differ, seen at entry {index}, and no majority holds the same: find out which one "
+            "is right and let that node lead; then stop each of the others, remove it from the members, empty its "
+            "directory, and add it again"
+        )
+
+
+class Comparison:
+    """One comparison, as its leader sees it: the states after entry `index` of this node and those `asked`."""
+
+    __slots__ = ("answers", "asked", "index", "pause_ms", "until_ms")
+
+    def __init__(self, index: LogIndex, asked: frozenset[NodeId]) -> None:
+        self.index, self.asked = index, asked
+        # The digest of each node that answered, the leader's own among them; b"" if it has none that can be compared.
+        self.answers: dict[NodeId, bytes] = {}
+        # Until when the others may answer, and the pause afterwards. Both are set with the leader's own digest.
+        self.until_ms = inf
+        self.pause_ms = 0.0
+
+    def forget_removed(self, members: frozenset[NodeId]) -> None:
+        """Drop the digests of nodes that are no members any more: one that is added again has another state."""
+        for node in self.asked - members:
+            self.answers.pop(node, None)
+        self.asked &= members
+
+    def is_over(self, connected: Container[NodeId], now_ms: float) -> bool:
+        """Whether all nodes that are still connected have answered, or the time for it is over."""
+        waiting = [node for node in self.asked if node in connected and node not in self.answers]
+        return self.until_ms != inf and (not waiting or now_ms >= self.until_ms)
+
+    def find_differing(self, members: frozenset[NodeId], before: dict[NodeId, LogIndex]) -> dict[NodeId, LogIndex]:
+        """Return the members that differ, each with the entry at which that was seen.
+
+        The state that most members hold is taken for right. If no state has a majority, all members that gave digests
+        are named if these differ; if they are equal, nothing new is known. For members that gave no digest, `before`
+        says what was known.
+        """
+        digests = {node: digest for node, digest in self.answers.items() if digest and node in members}
+        if not digests:
+            return before
+        (usual, count), *others = Counter(digests.values()).most_common()
+        has_majority = 2 * count > len(members)
+        if not (has_majority or others):
+            return before
+        odd = [node for node, digest in digests.items() if not has_majority or digest != usual]
+        silent = {node: index for node, index in before.items() if node not in digests}
+        return silent | dict.fromkeys(odd, self.index)

@@ -1,0 +1,129 @@
+"""Effects: what the engine asks its host to do, as one batch of values each time the host is ready for it."""
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol.replies import Caller, Reply
+from aegis_replication._core.protocol.wire import PeerMessage
+from aegis_replication.events import NodeEvent
+from aegis_replication.log import LogWrite, SnapshotMeta
+
+
+class SaveSnapshot(msgspec.Struct, frozen=True):
+    """Write these pieces, a consistent copy of the state at `meta`, to a snapshot.
+
+    The host answers with SnapshotSaved or SnapshotFailed.
+    """
+
+    group: GroupId
+    meta: SnapshotMeta
+    pieces: Iterator[bytes]  # pulled at the host's pace; each pull is a bounded amount of work
+    is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
+
+
+class ReadChunk(msgspec.Struct, frozen=True, gc=False):
+    """Read a part of the newest snapshot for `target`. The host answers with ChunkRead."""
+
+    group: GroupId
+    target: NodeId
+    meta: SnapshotMeta
+    offset: int
+    size_bytes: int  # how much to read at most
+
+
+class StoreChunk(msgspec.Struct, frozen=True):
+    """Verify and write one chunk of a leader's snapshot.
+
+    The host answers with ChunkStored once it is written, at the disk's pace.
+    """
+
+    group: GroupId
+    source: NodeId
+    meta: SnapshotMeta
+    offset: int
+    total_bytes: int
+    data: bytes
+
+
+class DropSnapshots(msgspec.Struct, frozen=True, gc=False):
+    """End all work on the snapshots of a group that has left this node, and delete them durably, unfinished ones too.
+
+    The host answers with SnapshotsDropped. After that it answers no earlier request of the group.
+    """
+
+    group: GroupId
+
+
+SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots
+"""What the engine asks of its host about snapshots. The answer is an event."""
+
+
+class RoleChanged(msgspec.Struct, frozen=True, gc=False):
+    """A replica changed its role, term or leader, or `why` tells other news of it. The host logs it as one line."""
+
+    group: GroupId
+    term: int
+    role: str  # "follower", "pre-candidate", "candidate", "leader"
+    leader: NodeId | None
+    why: str
+    is_alarming: bool = False  # an operator should look at it
+
+
+class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):
+    """Another configuration is in force on a replica. The first one is that which it started with."""
+
+    group: GroupId
+    index: LogIndex  # of the entry that holds it; 0: the founders' configuration, which no entry holds
+    configuration: Configuration
+
+
+class LeasedReplies(msgspec.Struct, frozen=True):
+    """Replies to reads that rely on the clock: under a lease, or since the state is young enough.
+
+    They may be sent only if the clock, read after they were computed, doesn't show `until_ms` yet.
+    """
+
+    group: GroupId
+    until_ms: float
+    queries: list[tuple[Caller, bytes]]  # the reads, in case a majority must confirm them after all
+    replies: list[Reply]
+
+
+class Effects(msgspec.Struct):
+    """What is to be done after one turn.
+
+    Messages may leave at once: none of them says anything about the disk that isn't durable yet. One flush serves all
+    writes.
+    """
+
+    messages: list[tuple[NodeId, GroupId, PeerMessage]]
+    writes: list[LogWrite]
+    replies: list[Reply]
+    snapshot_requests: list[SnapshotRequest]
+    changes: list[RoleChanged]
+    configurations: list[ConfigurationChanged]
+    news: list[NodeEvent]  # what else happened, for observers of this node
+    leased: list[LeasedReplies]  # for ReplicationEngine.settle_leased, with a clock read after these effects came
+    peer_addresses: dict[NodeId, str] | None = None  # of all other nodes ("": as at start); None: no change
+
+    def __bool__(self) -> bool:
+        return bool(
+            self.messages
+            or self.writes
+            or self.replies
+            or self.snapshot_requests
+            or self.changes
+            or self.configurations
+            or self.news
+            or self.leased
+            or self.peer_addresses is not None
+        )
+
+
+def no_effects() -> Effects:
+    """Return an empty batch of effects."""
+    return Effects([], [], [], [], [], [], [], [])

@@ -1,0 +1,141 @@
+"""Events: all that a host tells the engine, as values named for what has happened."""
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import ConnectionNumber, GroupId, NodeId
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol.wire import PeerMessage
+from aegis_replication.log import EntryId, SnapshotMeta
+
+
+class Ticked(msgspec.Struct, frozen=True, gc=False):
+    """Time has passed. This is the first event of each turn."""
+
+    now_ms: float  # by the monotonic clock, for deadlines
+    wall_ms: int  # by the wall clock, for stamps alone
+
+
+class Received(msgspec.Struct, frozen=True):
+    """A message came from peer `source`, which is known from the connection."""
+
+    source: NodeId
+    group: GroupId
+    message: PeerMessage
+
+
+class Requested(msgspec.Struct, frozen=True, gc=False):
+    """A client's request came. The reply goes to `connection`, and names `number`."""
+
+    connection: ConnectionNumber
+    number: int  # which the client gave the request
+    kind: int  # one of wire.REQUEST_KINDS
+    group: GroupId
+    body: bytes
+
+
+class Persisted(msgspec.Struct, frozen=True, gc=False):
+    """Write `number` of a group and all writes before it are on disk."""
+
+    group: GroupId
+    number: int
+
+
+class PeerRefused(msgspec.Struct, frozen=True, gc=False):
+    """A peer refused a connection: it said who it is, and that it doesn't speak with this node."""
+
+    peer: NodeId
+    introduction: Introduction
+
+
+class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
+    """The connection to a peer ended, so messages that were on their way may be lost."""
+
+    peer: NodeId
+
+
+class PeerConnected(msgspec.Struct, frozen=True, gc=False):
+    """A connection to or from a peer is up. `introduction` is what the peer says of itself."""
+
+    peer: NodeId
+    introduction: Introduction = Introduction()
+
+
+class LeavingSoon(msgspec.Struct, frozen=True, gc=False):
+    """The node is about to stop, and hands over the groups that it leads."""
+
+
+class RoomChanged(msgspec.Struct, frozen=True, gc=False):
+    """The disk is full, or has room again."""
+
+    room_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
+    why: str = ""  # what clients are told whose writes are refused
+
+
+class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
+    """The host has written a snapshot that SaveSnapshot asked for, and given its file its name."""
+
+    group: GroupId
+    meta: SnapshotMeta
+    size_bytes: int
+
+
+class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
+    """The host could not write a snapshot, for instance as the disk is full."""
+
+    group: GroupId
+
+
+class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
+    """The host has deleted all snapshots of a group, as DropSnapshots asked."""
+
+    group: GroupId
+
+
+class ChunkRead(msgspec.Struct, frozen=True):
+    """The host has read a part of a snapshot for a follower, as ReadChunk asked. Without `data`, the file is gone."""
+
+    group: GroupId
+    target: NodeId
+    meta: SnapshotMeta
+    offset: int
+    total_bytes: int
+    data: bytes
+    is_damaged: bool = False
+
+
+class ChunkStored(msgspec.Struct, frozen=True):
+    """The host has dealt with a chunk of a leader's snapshot, as StoreChunk asked.
+
+    `next_offset` is where the next chunk must begin, also after one that was refused for its offset or for damage. If
+    the snapshot is `complete`, all of it is verified and durable, and `pieces` are what a machine's `freeze` made.
+    """
+
+    group: GroupId
+    source: NodeId
+    snapshot: EntryId
+    next_offset: int
+    complete: bool = False
+    meta: SnapshotMeta | None = None
+    pieces: Iterable[bytes] = ()
+    size_bytes: int = 0
+
+
+Event: TypeAlias = (
+    Ticked
+    | Received
+    | Requested
+    | Persisted
+    | PeerRefused
+    | PeerDisconnected
+    | PeerConnected
+    | LeavingSoon
+    | RoomChanged
+    | SnapshotSaved
+    | SnapshotFailed
+    | SnapshotsDropped
+    | ChunkRead
+    | ChunkStored
+)

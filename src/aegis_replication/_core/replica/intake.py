@@ -1,0 +1,100 @@
+"""Commands that wait for their entry, and the bounds on how much a leader takes."""
+
+from typing import Final
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol.replies import Caller
+from aegis_replication._core.replica.spec import ReplicaLimits
+
+_UNMEASURED: Final = -1
+"""Less than any size, so that the next command has the room measured."""
+
+
+class Intake:
+    """The commands of one replica that are in no entry yet, and the bounds on all commands that a leader has taken.
+
+    All entries in the log count, not only those of this leader's term: entries that an earlier leader left behind take
+    as much memory. A leader's own entries (no-op, configuration) are never refused: without them, the
+    entries before could not be committed.
+    """
+
+    __slots__ = ("_full_bytes", "_limits", "_raft", "callers", "commands", "refused", "size_bytes", "taken")
+
+    def __init__(self, raft: Raft, limits: ReplicaLimits) -> None:
+        self._raft, self._limits = raft, limits
+        self.commands: list[bytes] = []
+        # Who waits for each of `commands`, and the bytes of all of them.
+        self.callers: list[Caller] = []
+        self.size_bytes = 0
+        # How many commands have no answer yet: those here, and those in entries.
+        self.taken = 0
+        # How many commands were refused since this replica started because too much was under way.
+        self.refused = 0
+        # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
+        self._full_bytes = _UNMEASURED
+
+    def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
+        """Keep a command for the next entry, and return "". If too much is under way, return the reason instead."""
+        if self.taken >= self._limits.waiting_commands:
+            return self._refuse(f"{self.taken:,} commands wait already")
+        size_bytes = self.size_bytes + len(command)
+        if size_bytes > self._full_bytes and (reason := self._shortage(len(command), applied)):
+            return self._refuse(reason)
+        self.commands.append(command)
+        self.callers.append(caller)
+        self.size_bytes = size_bytes
+        self.taken += 1
+        return ""
+
+    def _refuse(self, reason: str) -> str:
+        """Count a refused command; returns what its client is told."""
+        self.refused += 1
+        return f"{reason}: send again later"
+
+    def forget_room(self) -> None:
+        """Measure the room anew for the next command: entries may have been committed or applied meanwhile."""
+        self._full_bytes = _UNMEASURED
+
+    def _shortage(self, size_bytes: int, applied: LogIndex) -> str:
+        """Measure the room; returns "" if a command of `size_bytes` fits, else what there is too much of.
+
+        A command that is larger than all the room fits if nothing else is under way.
+        """
+        log, config = self._raft.log, self._raft.config
+        uncommitted = log.uncommitted_bytes + self.size_bytes
+        unapplied = log.bytes_between(applied, log.committed)
+        room = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
+        self._full_bytes = self.size_bytes + room
+        if size_bytes <= room or not (uncommitted or unapplied):
+            return ""
+        if config.max_unapplied_bytes - unapplied == room:
+            return f"{unapplied:,} bytes of commands are committed and not yet applied, about as many as may be"
+        return f"{uncommitted:,} bytes of commands are not yet committed, about as many as may be"
+
+    def next_batch(self) -> tuple[list[bytes], list[Caller]]:
+        """Take out the commands of the next entry, at least one, and who waits for each."""
+        limits, count, size = self._limits, len(self.commands), self.size_bytes
+        if count > limits.frame_commands or (size > limits.frame_bytes and count > 1):
+            count, size = self._measure_frame(limits)
+        commands, callers = self.commands[:count], self.callers[:count]
+        del self.commands[:count], self.callers[:count]
+        self.size_bytes -= size
+        return commands, callers
+
+    def _measure_frame(self, limits: ReplicaLimits) -> tuple[int, int]:
+        """Return how many of the waiting commands fit into one frame, and their bytes."""
+        count = size = 0
+        for command in self.commands[: limits.frame_commands]:
+            if count and size + len(command) > limits.frame_bytes:
+                break
+            count += 1
+            size += len(command)
+        return count, size
+
+    def drop_all(self) -> list[Caller]:
+        """Forget the commands, which are in no entry yet, and return who waits for them."""
+        callers = self.callers
+        self.taken -= len(callers)
+        self.commands, self.callers, self.size_bytes = [], [], 0
+        return callers

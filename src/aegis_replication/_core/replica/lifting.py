@@ -1,0 +1,48 @@
+"""The revision lift, which keeps a restored or recovered group from issuing a version twice.
+
+Restore and recovery lose writes whose versions clients may still hold, so both set `Configuration.needs_lift`. While
+that flag is set, a leader proposes no client command. The leader appends a Lift to Unix time in microseconds, and then
+a configuration without the flag. If only the Lift survives a crash, the next leader lifts again.
+
+A group issues less than one version a microsecond, so its revision never overtakes the clock. The time is read when the
+group starts, not during the restore, since directories may be restored long before they are used.
+"""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication.log import Kind
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
+from aegis_replication.state_machine.key_value import KeyValueMachine
+
+
+def lift_revision(
+    raft: Raft, machine: Machine, commands: Commands, now_ms: float, wall_ms: int, effects: Effects
+) -> bool:
+    """Append the lift that the configuration asks for, if this replica can do so now. Returns whether it did."""
+    if not raft.may_reconfigure or commands.pauses or commands.applied < raft.log.last_index:
+        return False
+    revision, lifted = _revision_of(machine), wall_ms * 1_000
+    if revision is not None:
+        commands.propose_alone(encode_command(NO_SESSION, 0, 0, Lift(lifted)), now_ms, wall_ms)
+        if lifted < revision:
+            why = (
+                f"the clock of {raft.node} is {(revision - lifted) / 1e6:,.3f} s behind the restored revision, so "
+                "versions may repeat: correct the clock and restore again, or have clients discard their versions"
+            )
+            effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
+    raft.propose(Kind.CONFIGURATION, replace(raft.configuration, needs_lift=False).encode())
+    return True
+
+
+def _revision_of(machine: Machine) -> int | None:
+    """Return the revision of a key-value machine, however it is wrapped; None for a machine without versions."""
+    inner: Any = machine
+    while inner is not None and not isinstance(inner, KeyValueMachine):
+        inner = getattr(inner, "inner", None)
+    return None if inner is None else inner.revision

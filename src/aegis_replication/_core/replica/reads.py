@@ -1,0 +1,275 @@
+"""Reads of one replica: each waits until Raft says which entry its answer must hold, and until that is applied."""
+
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+from typing import Final, TypeAlias
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_results, reply_with
+from aegis_replication._core.replica.effects import Effects, LeasedReplies
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._core.transactions.commands import IGNORING_LOCKS
+from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
+from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication.errors import InvalidArgument, NotLeader, ProtocolError
+from aegis_replication.state_machine.base import Machine
+
+Query: TypeAlias = tuple[Caller, bytes]
+"""Who asks, and the query as the machine reads it."""
+
+Ticket: TypeAlias = int
+"""The number under which Raft confirms reads. All reads of one turn that take the same way share one."""
+
+_TURN_BYTES: Final = 512 * 1024
+"""How many bytes of replies one turn makes, so that heartbeats don't wait for many large lists."""
+
+_REPLY_BYTES: Final = 64
+"""What each reply counts for beside its own bytes."""
+
+
+class Reads:
+    """The reads of one replica that have no answer yet."""
+
+    __slots__ = (
+        "_any_replica",
+        "_asked_leader",
+        "_bounded",
+        "_bytes",
+        "_by_round",
+        "_confirming",
+        "_count",
+        "_leader_only",
+        "_limits",
+        "_machine",
+        "_raft",
+        "_waits",
+        "is_waiting",
+        "leased",
+        "ready",
+    )
+
+    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits, waits: LockWaits | None) -> None:
+        self._waits = waits
+        self._raft, self._machine, self._limits = raft, machine, limits
+        # Reads of this turn, which Raft doesn't know yet: those for the leader alone, and those for any replica.
+        self._leader_only: list[Query] = []
+        self._any_replica: list[Query] = []
+        # As before, for any replica, each with the greatest age in ms that its answer may have.
+        self._bounded: list[tuple[int, Query]] = []
+        # Reads whose lease ran out before their replies left, so that a majority must confirm them.
+        self._by_round: list[Query] = []
+        # Reads that Raft has not confirmed yet: of this leader, and of this follower, which asks its leader.
+        self._confirming: dict[Ticket, list[Query]] = {}
+        self._asked_leader: dict[Ticket, list[Query]] = {}
+        # Confirmed reads, each group with the index of the entry that must be applied before they are answered.
+        self.ready: deque[tuple[LogIndex, list[Query]]] = deque()
+        # The same for reads by lease. Their replies are good only until the time in the middle.
+        self.leased: deque[tuple[LogIndex, float, list[Query]]] = deque()
+        # How many reads there are in all of these, and the bytes of their queries.
+        self._count = self._bytes = 0
+        # Whether there are reads that Raft doesn't know yet.
+        self.is_waiting = False
+
+    # --- from clients to Raft ---
+
+    def add(self, kind: int, body: bytes, caller: Caller, effects: Effects) -> None:
+        """Keep a read until the end of the turn, or refuse it if too many wait.
+
+        `kind` is wire.QUERY for one that only the leader may answer, or wire.READ for one that any replica may. Raises
+        InvalidArgument for a malformed one.
+        """
+        limits = self._limits
+        if self._count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self._count):
+            what = f"{self._count:,} reads of {self._bytes:,} bytes wait already: send again later"
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
+            return
+        if kind == wire.QUERY:
+            query = body
+            self._leader_only.append((caller, query))
+        else:
+            try:
+                age_ms, query = wire.decode_read(body)
+            except ProtocolError as error:
+                raise InvalidArgument(str(error)) from None
+            if age_ms == wire.ANY_AGE_MS and self._waits is not None:
+                query = IGNORING_LOCKS + query
+            if age_ms:
+                self._bounded.append((age_ms, (caller, query)))
+            else:
+                self._any_replica.append((caller, query))
+        self.is_waiting = True
+        self._count += 1
+        self._bytes += len(query)
+
+    def confirm_by_round(self, queries: Sequence[Query]) -> None:
+        """Keep reads whose lease ran out before their replies left: a majority must confirm them now."""
+        self._by_round += queries
+        self.is_waiting = True
+        self._count += len(queries)
+        self._bytes += sum(len(query) for _, query in queries)
+
+    def resume(self, waiter: Waiter) -> None:
+        """Serve a read next that has waited for a lock. It was confirmed before, and any later state may answer it."""
+        queries = [(waiter.caller, waiter.body)]
+        if waiter.lease_ms == inf:
+            self.ready.appendleft((0, queries))
+        else:
+            self.leased.appendleft((0, waiter.lease_ms, queries))
+        self._count += 1
+        self._bytes += len(waiter.body)
+
+    def _forget(self, queries: Sequence[Query]) -> list[Caller]:
+        """Count `queries` no longer, and return who asked them."""
+        self._count -= len(queries)
+        self._bytes -= sum(len(query) for _, query in queries)
+        return [caller for caller, _ in queries]
+
+    def ask_raft(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
+        """Have Raft confirm this turn's reads, and answer those at once for which the state is young enough.
+
+        Returns the callers that this replica can't serve, as it doesn't lead or knows no leader.
+        """
+        raft, confirming = self._raft, self._confirming
+        self.is_waiting = False
+        if self._bounded:
+            self._answer_fresh(applied, now_ms, effects)
+        if raft.is_leader:
+            if self._leader_only or self._any_replica:
+                queries = self._leader_only + self._any_replica if self._any_replica else self._leader_only
+                confirming[raft.read()] = queries
+                self._leader_only, self._any_replica = [], []
+            if self._by_round:
+                confirming[raft.read_by_round()] = self._by_round
+                self._by_round = []
+            return []
+        lost, self._leader_only = self._leader_only, []
+        for_leader, self._any_replica, self._by_round = self._any_replica + self._by_round, [], []
+        if for_leader:
+            try:
+                self._asked_leader[raft.ask_leader()] = for_leader
+            except NotLeader:
+                lost += for_leader
+        return self._forget(lost)
+
+    def _answer_fresh(self, applied: LogIndex, now_ms: float, effects: Effects) -> None:
+        """Answer the reads that accept the age of the state at `applied`.
+
+        The leader is asked for the others. Its answer also proves how old the state is for reads that come next.
+        """
+        bounded, self._bounded = self._bounded, []
+        fresh: dict[int, list[Query]] = {}
+        of_any_age: list[Query] = []
+        for age_ms, query in bounded:
+            if age_ms == wire.ANY_AGE_MS and self._raft.may_show(applied):
+                of_any_age.append(query)
+            elif now_ms < self._raft.fresh_until_ms(age_ms, applied):
+                fresh.setdefault(age_ms, []).append(query)
+            else:
+                self._any_replica.append(query)
+        if of_any_age:
+            self.ready.appendleft((applied, of_any_age))
+        for age_ms, queries in fresh.items():
+            self._serve_until(applied, self._raft.fresh_until_ms(age_ms, applied), queries, effects)
+
+    # --- from Raft to the machine ---
+
+    def on_output(self, output: Output, effects: Effects) -> None:
+        """Take the reads that Raft has confirmed, and refuse those that it never will."""
+        confirming, asked_leader = self._confirming, self._asked_leader
+        for ticket, index in output.reads:
+            queries = confirming.pop(ticket, None) or asked_leader.pop(ticket, None)
+            if queries:
+                self.ready.append((index, queries))
+        for ticket, index, until_ms in output.leased_reads:
+            queries = confirming.pop(ticket, None)
+            if queries:
+                self.leased.append((index, until_ms, queries))
+        for ticket in output.lost_reads:
+            callers = self._forget(asked_leader.pop(ticket, []))
+            why = "the leader was lost before it confirmed the read: ask again"
+            effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in callers)
+
+    def can_serve(self, applied: LogIndex) -> bool:
+        """Whether there are confirmed reads whose entry is applied."""
+        ready, leased = self.ready, self.leased
+        return bool(ready and ready[0][0] <= applied) or bool(leased and leased[0][0] <= applied)
+
+    def serve(self, applied: LogIndex, effects: Effects) -> None:
+        """Answer the confirmed reads whose entry is applied, as many as one turn may."""
+        ready, leased, left_bytes = self.ready, self.leased, _TURN_BYTES
+        while left_bytes > 0 and ready and ready[0][0] <= applied:
+            index, queries = ready.popleft()
+            served, left_bytes = self._serve(queries, effects.replies, left_bytes)
+            if served < len(queries):
+                ready.appendleft((index, queries[served:]))
+        while left_bytes > 0 and leased and leased[0][0] <= applied:
+            left_bytes = self._serve_until(*leased.popleft(), effects, left_bytes)
+
+    def _serve_until(
+        self, index: LogIndex, until_ms: float, queries: list[Query], effects: Effects, left_bytes: int = _TURN_BYTES
+    ) -> int:
+        """Answer reads whose replies are good only until `until_ms`; returns what is left of `left_bytes`."""
+        replies: list[Reply] = []
+        served, left_bytes = self._serve(queries, replies, left_bytes, until_ms)
+        effects.leased.append(LeasedReplies(self._raft.group, until_ms, queries[:served], replies))
+        if served < len(queries):
+            self.leased.appendleft((index, until_ms, queries[served:]))
+        return left_bytes
+
+    def _serve(
+        self, queries: list[Query], replies: list[Reply], left_bytes: int, until_ms: float = inf
+    ) -> tuple[int, int]:
+        """Answer queries until `left_bytes` are used up; returns how many were answered, and the bytes left.
+
+        Those that go to wait for a lock are removed from `queries`.
+        """
+        query, waits, served = self._machine.query, self._waits, 0
+        waiting: list[int] = []
+        for caller, body in queries:
+            try:
+                result = query(body)
+            except InvalidArgument as error:
+                replies.append(reply_invalid(caller, error))
+            else:
+                if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
+                    waiting.append(served + len(waiting))
+                    continue
+                reply_results((caller,), (result,), replies)
+            served += 1
+            left_bytes -= _REPLY_BYTES + len(replies[-1][1])
+            if left_bytes <= 0:
+                break
+        self._forget(queries[: served + len(waiting)])
+        for position in reversed(waiting):
+            del queries[position]
+        return served, left_bytes
+
+    # --- reads that this replica can't answer ---
+
+    def drop_beyond(self, last_index: LogIndex) -> list[Caller]:
+        """Forget the reads that wait for a later entry than `last_index`, and return who asked them."""
+        late = [queries for index, queries in self.ready if index > last_index]
+        if late:
+            self.ready = deque(each for each in self.ready if each[0] <= last_index)
+        return [caller for queries in late for caller in self._forget(queries)]
+
+    def drop_all(self) -> list[Caller]:
+        """Forget all reads, and return who asked them."""
+        lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded]]
+        lists += [*self._confirming.values(), *self._asked_leader.values()]
+        lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
+        self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
+        self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
+        return [caller for queries in lists for caller in self._forget(queries)]
+
+    def give_up(self) -> list[Caller]:
+        """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""
+        queries = [*self._leader_only]
+        for each in self._confirming.values():
+            queries += each
+        self._leader_only, self._confirming = [], {}
+        return self._forget(queries)

@@ -1,0 +1,499 @@
+"""One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
+
+from random import Random
+from typing import Any
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.auth.changes import AccessChanges
+from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.messages import Message, StateDigest, StateWanted
+from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
+from aegis_replication._core.replica.administration import Administration
+from aegis_replication._core.replica.backups import Backups
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.comparison import StateComparison
+from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
+from aegis_replication._core.replica.events import Requested, SnapshotSaved
+from aegis_replication._core.replica.lifting import lift_revision
+from aegis_replication._core.replica.reads import Reads
+from aegis_replication._core.replica.restoring import MachineStart, restore_machine
+from aegis_replication._core.replica.services import Service
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication._core.replica.snapshot_sending import Pace, SnapshotSending
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._core.transactions.participant import intents_of
+from aegis_replication.errors import (
+    ChangePending,
+    ChangeRefused,
+    CorruptRecord,
+    InvalidArgument,
+    InvalidCommand,
+)
+from aegis_replication.log import NOTHING
+from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+
+
+class Replica:
+    """This node's replica of one group. The engine gives it events, and then `collect` does what follows from them."""
+
+    __slots__ = (
+        "_configuration",
+        "_found_bytes",
+        "_is_mistaken",
+        "_led_term",
+        "_members",
+        "_pending_kinds",
+        "_services",
+        "_warned_pythons",
+        "addresses",
+        "administration",
+        "backups",
+        "commands",
+        "comparison",
+        "full",
+        "group",
+        "has_new_members",
+        "intake",
+        "machine",
+        "node",
+        "now_ms",
+        "proposals",
+        "raft",
+        "programs",
+        "reads",
+        "sending",
+        "snapshot_flow",
+        "snapshots",
+        "waits",
+        "wall_ms",
+    )
+
+    def __init__(
+        self,
+        node: NodeId,
+        group: GroupId,
+        spec: GroupSpec,
+        *,
+        random: Random,
+        now_ms: float,
+        addresses: dict[NodeId, str],
+        pace: Pace,
+        founding: Founding | None = None,
+    ) -> None:
+        self.node, self.group = node, group
+        self.machine = spec.machine
+        damage: CorruptRecord | None = None
+        try:
+            start = restore_machine(self.machine, group, spec.recovered, spec.snapshot_pieces, spec.snapshot_bytes)
+        except CorruptRecord as error:
+            damage, start = error, MachineStart(NOTHING)
+        self.raft = Raft(
+            node=node,
+            group=group,
+            config=spec.config,
+            recovered=spec.recovered,
+            bootstrap=spec.bootstrap,
+            random=random,
+            now_ms=now_ms,
+            applied=start.position.index,
+            state_damage=damage.what if damage is not None else "",
+            founding=founding,
+        )
+        if damage is not None and self.raft.repair.is_hopeless:
+            raise damage
+        if start.restoring is not None:
+            self.raft.wait_for_state()
+        # The term that this replica led when `collect` was called last; 0 if it didn't lead.
+        self._led_term: Term = 0
+        # The time of this turn: by the monotonic clock, and by the wall clock, for stamps.
+        self.now_ms = now_ms
+        self.wall_ms = 0
+        # Where the clients of each node connect; shared by all replicas of the engine.
+        self.addresses = addresses
+        # Whether the nodes to speak with, or their addresses, may have changed since the engine told the host.
+        self.has_new_members = True
+        # The configuration in force, and the members of all configurations, when `collect` was called last.
+        self._configuration: Configuration | None = None
+        self._members: frozenset[NodeId] | None = None
+        self.programs = MemberPrograms(self.machine)
+        # Whether most members replicate another machine, so that this replica doesn't lead.
+        self._is_mistaken = False
+        # The other version of Python on each node that was warned of.
+        self._warned_pythons: dict[NodeId, str] = {}
+        self.on_introduction(node, spec.introduction)
+        # The requests that wait for the locks of transactions; None unless the group is a shard.
+        intents = intents_of(self.machine)
+        self.waits = None if intents is None else LockWaits(intents)
+        self.reads = Reads(self.raft, self.machine, spec.limits, self.waits)
+        # Why this node's disk takes no writes of clients; "" while it does.
+        self.full = ""
+        self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms)
+        self.snapshots = Snapshots(group, self.raft, spec.recovered)
+        self._found_bytes = spec.snapshot_bytes  # of the snapshot that this replica started from
+        self.sending = SnapshotSending(group, pace, spec.limits.chunk_bytes)
+        self.commands = Commands(
+            self.raft,
+            self.machine,
+            spec.limits,
+            applied=start.position.index if start.restoring is None else 0,
+            now_ms=now_ms,
+            snapshots=self.snapshots,
+            comparison=self.comparison,
+            waits=self.waits,
+        )
+        self.intake, self.proposals = self.commands.intake, self.commands.proposals
+        self.snapshot_flow = SnapshotFlow(
+            self.raft,
+            self.machine,
+            self.commands,
+            self.snapshots,
+            self.sending,
+            restore_pieces=spec.limits.restore_pieces,
+            restoring=start.restoring,
+        )
+        self.administration = Administration(self.raft, addresses)
+        self.backups = Backups(self.raft, self.snapshots)
+        # The service for each kind of request, in polling order.
+        self._services: dict[int, Service] = {
+            wire.BACKUP: self.backups,
+            wire.ACCESS: AccessChanges(self.raft),
+            wire.ADMIN: self.administration,
+        }
+        # The kinds whose service may have pending requests. The other services aren't polled.
+        self._pending_kinds: set[int] = set()
+
+    @property
+    def applied(self) -> LogIndex:
+        """The last entry whose effect the machine shows."""
+        return self.commands.applied
+
+    @property
+    def halted(self) -> str:
+        """Why this replica applies nothing more, such as a command of a later program; "" while it does."""
+        return self.commands.halted
+
+    @property
+    def loading(self) -> str:
+        """How much of a snapshot's state is loaded, such as "loading, 43 %"; "" while none is being loaded."""
+        return self.snapshot_flow.loading
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of the newest snapshot and the log behind it; while a leader's snapshot arrives, those received."""
+        log, newest = self.raft.log, self.snapshots.newest
+        log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
+        return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the engine must call `collect` at the latest, although no event came."""
+        due_ms = self.raft.deadline_ms
+        return min(due_ms, self.sending.due_ms) if self.sending.transfers else due_ms
+
+    # --- events ---
+
+    def tick(self, now_ms: float, wall_ms: int) -> None:
+        """Note the time of this turn, before its other events, and have Raft do what is due."""
+        self.now_ms, self.wall_ms = now_ms, wall_ms
+        self.raft.tick(now_ms)
+
+    def on_request(self, event: Requested, effects: Effects) -> None:
+        """Check a client's request and keep it for `collect`, or refuse it at once."""
+        caller = (event.connection, event.number)
+        if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
+            effects.replies.append(self.not_leader(caller))
+            return
+        restoring = self.snapshot_flow.restoring
+        if restoring is not None and restoring.is_start:
+            what = f"node {self.node} is starting ({self.loading}): ask again, or another node"
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
+            return
+        try:
+            if event.kind == wire.COMMAND:
+                self._take_command(event.body, caller, effects)
+            elif event.kind in self._services:
+                self._pending_kinds.add(event.kind)
+                self._services[event.kind].on_request(event.body, caller, self.now_ms, effects.replies)
+            elif event.kind in wire.OBJECT_KINDS:
+                raise InvalidCommand(f"group {self.group} holds no objects: name the node's own group")
+            else:
+                self.reads.add(event.kind, event.body, caller, effects)
+        except InvalidArgument as error:
+            effects.replies.append(reply_invalid(caller, error))
+
+    def _take_command(self, body: bytes, caller: Caller, effects: Effects) -> None:
+        """Keep a command for the next entry, or refuse it. Raises InvalidCommand if some member couldn't read it."""
+        try:
+            checked = self.machine.check(body)
+        except InvalidCommand as error:
+            raise InvalidCommand(self.programs.explain_unknown(body, self.node) or str(error)) from None
+        body = self.programs.complete(body)
+        if self.full:
+            self.proposals.refused += 1
+            effects.replies.append(self._no_room(caller))
+            return
+        if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
+            return
+        if reason := self.intake.add(body, caller, self.commands.applied):
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
+
+    def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
+        """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""
+        return self.waits is not None and bool(self.waits.waiters) and self.waits.hold_back(caller, body, replies)
+
+    def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
+        """Pass a peer's message to Raft, or to the comparison of states."""
+        if isinstance(message, StateWanted | StateDigest):
+            self.comparison.on_message(source, message, effects)
+        else:
+            self.raft.step(source, message)
+
+    def on_introduction(self, node: NodeId, introduction: Introduction) -> None:
+        """Note what `node`, perhaps this one, says of itself."""
+        self.raft.on_introduction(node, introduction)
+        self.has_new_members = True
+        if node != self.node and node in self.raft.configuration.members:
+            self.programs.note_program(node, introduction.commands)
+            self._compare_machines()
+
+    def _compare_machines(self) -> None:
+        """Leave it to others to lead while most of them replicate another machine than this node."""
+        mistake = self.programs.find_own_mistake()
+        if mistake and not self._is_mistaken:
+            self.raft.halt(mistake, since="replicates another state machine than most members")
+        elif self._is_mistaken and not mistake and not self.halted and self.snapshot_flow.restoring is None:
+            self.raft.go_on()
+        self._is_mistaken = bool(mistake)
+
+    def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:
+        """Warn operators if `peer` runs a user's commands on another minor version of Python; once for each version."""
+        own = self.raft.introductions[self.node].python
+        is_mixed = bool(own and python) and minor_version(own) != minor_version(python)
+        if is_mixed and self.programs.kind != KEYS_AND_VALUES and self._warned_pythons.get(peer) != python:
+            self._warned_pythons[peer] = python
+            why = f"{peer} runs {self.programs.kind} on Python {python}, {self.node} on {own}: {MIXED_PYTHON}"
+            raft = self.raft
+            effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
+
+    def hand_over(self) -> None:
+        """Hand leadership over to another replica, if this one leads and another can."""
+        if self.raft.is_leader:
+            try:
+                self.raft.transfer()
+            except (ChangePending, ChangeRefused):
+                pass  # no other can lead now; the others elect a leader when this node is gone
+
+    def on_room_changed(self, room_bytes: int | None, why: str, effects: Effects) -> None:
+        """Note that this node's disk is full, for the reason `why`, or that it has room again (`room_bytes` is None).
+
+        When it gets full, commands that are in no entry yet are refused, and a snapshot makes room in the log.
+        """
+        self.raft.on_room_changed(room_bytes)
+        was_full, self.full = bool(self.full), "" if room_bytes is None else why
+        if was_full or not self.full:
+            return
+        self.commands.refuse_waiting(self._no_room, effects)
+        if self.snapshots.applied_bytes:
+            self.snapshot_flow.save(effects)
+
+    def _no_room(self, caller: Caller) -> Reply:
+        """Reply that this node's disk is full."""
+        what = f"node {self.node} takes no writes: {self.full}, then they go on by themselves; reads go on"
+        return reply_with(caller, wire.DISK_FULL, what)
+
+    def on_persisted(self, number: int) -> None:
+        """Note that write `number` and all before it are on disk."""
+        self.raft.on_persisted(number)
+        if number == self.commands.write_in_flight:
+            self.commands.write_in_flight = 0
+
+    def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
+        """Use this node's own snapshot, which is on disk now."""
+        self.snapshot_flow.on_saved(event, effects)
+
+    def on_snapshot_failed(self, effects: Effects) -> None:
+        """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""
+        self.snapshots.on_failed()
+        self.backups.on_snapshot_failed(effects.replies, self.full)
+
+    # --- one turn ---
+
+    def collect(self, effects: Effects) -> bool:
+        """Do what can be done now, and add to `effects` what the host is to do; True if there is more to do at once."""
+        # These come before Raft's output is taken, so that new entries and the question for reads leave with it.
+        self._propose_commands()
+        self._confirm_reads(effects)
+        output = self.raft.take_output()
+        # If leadership is lost, callers are told so before the rest of the output is used: another leader decides now.
+        self._note_role_changes(output, effects)
+        # Committed entries are queued before snapshots are dealt with, as none may be taken while some aren't applied.
+        self._pass_on(output, effects)
+        self._move_snapshots(output, effects)
+        # The state is compared before the next entries change it.
+        self._compare_states(effects)
+        self._advance_machine(effects)
+        # Requests are answered after entries were applied, since that is what most of them wait for.
+        if self._pending_kinds:
+            self._poll_services(effects)
+        if self.waits is not None and self.waits.waiters:
+            self._resume_waiters(self.waits, effects)
+        self._note_members(effects)
+        self._serve_reads(output, effects)
+        if self._configuration is not None and self._configuration.needs_lift and self._lift(effects):
+            return True
+        return self._has_more()
+
+    def _lift(self, effects: Effects) -> bool:
+        """Append the revision lift if this replica can do so now, and return whether it did."""
+        return lift_revision(self.raft, self.machine, self.commands, self.now_ms, self.wall_ms, effects)
+
+    def _propose_commands(self) -> None:
+        """Put the commands that wait into entries, if it is time for the next one."""
+        self.intake.forget_room()
+        if self.intake.commands and self.commands.may_propose():
+            self.commands.propose(self.now_ms, self.wall_ms)
+
+    def _confirm_reads(self, effects: Effects) -> None:
+        """Have this turn's reads confirmed by Raft."""
+        if self.reads.is_waiting and self.commands.unfinished_entry is None:
+            lost = self.reads.ask_raft(self.commands.applied, self.now_ms, effects)
+            effects.replies.extend(self.not_leader(caller) for caller in lost)
+
+    def _pass_on(self, output: Output, effects: Effects) -> None:
+        """Hand messages and the write to the host, and committed entries to the machine's queue."""
+        for target, message in output.messages:
+            effects.messages.append((target, self.group, message))
+        if output.write is not None:
+            effects.writes.append(output.write)
+            self.commands.write_in_flight = output.write.number
+        if output.committed:
+            self.commands.unapplied.extend(output.committed)
+
+    def _move_snapshots(self, output: Output, effects: Effects) -> None:
+        """Go on with the snapshots that are sent to followers, and with the one that a leader sends."""
+        if output.snapshot_targets or output.state_requests or output.chunk_replies or output.received_chunks:
+            self.snapshot_flow.on_output(output, self.now_ms, effects)
+        if self.sending.transfers:
+            self.snapshot_flow.send(self.now_ms, effects)
+
+    def _compare_states(self, effects: Effects) -> None:
+        """Go on with the comparison of the replicas' states."""
+        is_whole = (
+            self.snapshot_flow.restoring is None
+            and self.commands.unfinished_entry is None
+            and not self.raft.repair.lacks_state
+        )
+        self.comparison.advance(self.commands.applied, self.now_ms, effects, is_whole=is_whole)
+
+    def _advance_machine(self, effects: Effects) -> None:
+        """Load more of a snapshot's state, or else apply the next entries."""
+        if self.snapshot_flow.restoring is not None:
+            self.snapshot_flow.restore(effects)
+        elif self.commands.unapplied and not self.commands.halted:
+            self.commands.apply(self.now_ms, effects)
+            self.snapshot_flow.save_if_due(self.now_ms, effects)
+
+    def _poll_services(self, effects: Effects) -> None:
+        """Poll the services that have pending requests, and start a snapshot if a backup needs one."""
+        for kind, service in self._services.items():
+            if kind in self._pending_kinds and not service.poll(self.now_ms, effects.replies):
+                self._pending_kinds.remove(kind)
+        if self.backups.needs_snapshot(self.commands.applied):
+            self.snapshot_flow.save(effects)
+
+    def _resume_waiters(self, waits: LockWaits, effects: Effects) -> None:
+        """Try the requests again that need wait no longer for a lock."""
+        for waiter in waits.take_ready(effects.replies):
+            if waiter.is_read:
+                self.reads.resume(waiter)
+            elif self.full:
+                effects.replies.append(self._no_room(waiter.caller))
+            elif reason := self.intake.add(waiter.body, waiter.caller, self.commands.applied):
+                effects.replies.append(reply_with(waiter.caller, wire.OVERLOADED, reason))
+
+    def _note_members(self, effects: Effects) -> None:
+        """Tell the host of new members and of a new configuration."""
+        configurations = self.raft.configurations
+        if configurations.members is not self._members:  # also when the entry that removed one was applied
+            self._members = configurations.members
+            self.has_new_members = True
+        configuration = configurations.current
+        if configuration is not self._configuration:
+            self._configuration = configuration
+            self.programs.set_members(configuration.members)
+            for node in configuration.members & self.raft.introductions.keys() - {self.node}:
+                self.programs.note_program(node, self.raft.introductions[node].commands)
+            self._compare_machines()
+            effects.configurations.append(
+                ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
+            )
+
+    def _serve_reads(self, output: Output, effects: Effects) -> None:
+        """Answer the reads that are confirmed and whose entry is applied."""
+        reads = self.reads
+        if output.reads or output.leased_reads or output.lost_reads:
+            reads.on_output(output, effects)
+        if self.full and reads.ready and not self.raft.is_leader:
+            what = f"node {self.node} lacks the newest entries: {self.full}. Ask another node"
+            callers = reads.drop_beyond(self.raft.log.last_index)
+            effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
+        if (reads.ready or reads.leased) and self.commands.unfinished_entry is None:
+            reads.serve(self.commands.applied, effects)
+
+    def _has_more(self) -> bool:
+        """Whether there is work for another turn at once, although no event comes."""
+        commands = self.commands
+        return (
+            bool(commands.unapplied and not commands.halted)
+            or self.snapshot_flow.restoring is not None
+            or self.comparison.is_at_work(commands.applied)
+            or (commands.unfinished_entry is None and self.reads.can_serve(commands.applied))
+            or (bool(self.intake.commands) and commands.may_propose())
+        )
+
+    # --- leadership lost ---
+
+    def _note_role_changes(self, output: Output, effects: Effects) -> None:
+        """Tell the host of changes of role, and answer who waits here if this replica leads no longer."""
+        if not output.changes:
+            return
+        for change in output.changes:
+            changed = RoleChanged(self.group, change.term, change.role, change.leader, change.why, change.is_alarming)
+            effects.changes.append(changed)
+        # If leadership was lost and won again between two calls, its callers from before must not wait on either.
+        raft = self.raft
+        if not raft.is_leader or self._led_term not in (0, raft.term):
+            self._give_up(effects)
+        self._led_term = raft.term if raft.is_leader else 0
+
+    def _give_up(self, effects: Effects) -> None:
+        """Answer all callers that wait for this replica as leader. What becomes of their requests, another decides."""
+        replies = effects.replies
+        redirected = [caller for each in reversed(self._services.values()) for caller in each.fail_pending(replies)]
+        self._pending_kinds.clear()
+        self.commands.refuse_waiting(self.not_leader, effects)
+        replies.extend(self.not_leader(caller) for caller in redirected)
+        self.commands.abandon_entries(effects)
+        replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
+        if self.waits is not None:
+            replies.extend(self.not_leader(waiter.caller) for waiter in self.waits.take_all())
+        self.sending.stop()
+
+    def close(self, effects: Effects) -> None:
+        """Answer all callers that still wait: the group leaves this node."""
+        self._give_up(effects)
+        effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
+
+    def not_leader(self, caller: Caller) -> Reply:
+        """Reply that this replica doesn't lead, and which one does as far as it knows."""
+        leader = self.raft.leader if self.raft.leader != self.node else None
+        address = self.addresses.get(leader) if leader is not None else None
+        return reply_with(caller, wire.NOT_LEADER, (leader, address))

@@ -1,0 +1,120 @@
+"""Machines take the state of a snapshot: a leader's, or the one on the node's disk when it starts."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication.errors import StorageError
+from aegis_replication.events import SnapshotInstalled
+from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
+from aegis_replication.state_machine.base import DurableMachine, Machine, restore_in_steps
+
+_PIECES_AT_START: Final = 8
+"""Pieces of a snapshot that are loaded before a node starts: a small state is complete from the first moment."""
+
+
+class Restoring:
+    """A machine on its way to the state of a snapshot. It shows its former state until the last step."""
+
+    __slots__ = ("_steps", "_taken_bytes", "_total_bytes", "index", "installed")
+
+    def __init__(
+        self,
+        machine: Machine,
+        pieces: Iterable[bytes],
+        meta: SnapshotMeta,
+        size_bytes: int,
+        installed: SnapshotInstalled | None = None,
+    ) -> None:
+        # The last entry whose effect the snapshot holds.
+        self.index = meta.index
+        # The event that tells observers of a leader's snapshot; None for the one that a node starts from.
+        self.installed = installed
+        self._taken_bytes, self._total_bytes = 0, size_bytes
+        self._steps = load_snapshot(machine, self._counted(pieces), meta)
+
+    def _counted(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield `pieces`, and count their bytes."""
+        for piece in pieces:
+            self._taken_bytes += len(piece)
+            yield piece
+
+    @property
+    def is_start(self) -> bool:
+        """Whether the node loads the snapshot that it starts from, so that it has no earlier state to show."""
+        return self.installed is None
+
+    def advance(self, pieces: int) -> bool:
+        """Let the machine take in up to `pieces` more pieces; True once it shows the snapshot's state."""
+        for _ in range(pieces):
+            try:
+                next(self._steps)
+            except StopIteration:
+                return True
+        return False
+
+    @property
+    def percent(self) -> int:
+        """How much of the snapshot the machine has taken in; at most 99."""
+        return min(100 * self._taken_bytes // self._total_bytes, 99) if self._total_bytes else 0
+
+
+class MachineStart(NamedTuple):
+    """Where a machine stands when its replica starts."""
+
+    position: EntryId  # the last entry whose effect it shows, once `restoring` is done; NOTHING: none
+    restoring: Restoring | None = None  # the snapshot that it is still loading; None: its state is complete
+
+
+def restore_machine(
+    machine: Machine,
+    group: GroupId,
+    recovered: RecoveredGroup,
+    snapshot_pieces: Iterable[bytes] | None,
+    snapshot_bytes: int = 0,
+) -> MachineStart:
+    """Bring a machine to the last state that it can reach without entries of the log, or begin to.
+
+    That is the state of the snapshot on this node's disk, or a later one that the machine keeps on a disk of its own.
+    If its own state is older than the snapshot, the snapshot replaces it: the process ended while the machine took in
+    the snapshot, or its disk is an older copy or a new one. Raises StorageError if its own state doesn't fit the log.
+    """
+    snapshot = recovered.snapshot
+    own = machine.open() if isinstance(machine, DurableMachine) else NOTHING
+    if snapshot is not None and own.index < snapshot.index:
+        assert snapshot_pieces is not None, f"group {group}: the state of snapshot {snapshot.id} is missing"
+        restoring = Restoring(machine, snapshot_pieces, snapshot, snapshot_bytes)
+        is_complete = restoring.advance(_PIECES_AT_START)
+        return MachineStart(snapshot.id, None if is_complete else restoring)
+    if own != NOTHING and (snapshot is None or own != snapshot.id):
+        _require_in_log(own, group, recovered)
+    return MachineStart(own)
+
+
+def load_snapshot(machine: Machine, pieces: Iterable[bytes], meta: SnapshotMeta) -> Iterator[None]:
+    """Give a machine the state of a snapshot, a piece a step. A machine with its own disk takes all in one step."""
+    if isinstance(machine, DurableMachine):
+        machine.restore_at(pieces, meta.id)
+    else:
+        yield from restore_in_steps(machine, pieces)
+
+
+def _require_in_log(own: EntryId, group: GroupId, recovered: RecoveredGroup) -> None:
+    """Raise StorageError unless the log holds `own`, the last entry in the machine's own state.
+
+    Without it, entries would be left out or applied twice.
+    """
+    base, entries = recovered.base, recovered.entries
+    what = f"group {group}: the machine's own state stands at entry {own.term}:{own.index}, and the log"
+    advice = (
+        "state and log don't belong together. Nothing was changed: put back the other one of the two, or give the node "
+        "an empty directory and an empty state under a new name, and let it catch up"
+    )
+    if own.index < base.index:
+        raise StorageError(f"{what} begins after {base.term}:{base.index}: what is between them is lost; {advice}")
+    last = entries[-1].id if entries else base
+    if own.index > last.index:
+        raise StorageError(f"{what} ends at {last.term}:{last.index}: {advice}")
+    term = base.term if own.index == base.index else entries[own.index - base.index - 1].term
+    if term != own.term:
+        raise StorageError(f"{what} has entry {term}:{own.index} there: {advice}")

@@ -1,0 +1,198 @@
+"""Snapshots of one replica: when one is taken, how it gets to followers, and how a leader's becomes the state."""
+
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import InstallSnapshot
+from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.consensus.replication import SNAPSHOT_PATIENCE
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.effects import Effects, StoreChunk
+from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
+from aegis_replication._core.replica.restoring import Restoring
+from aegis_replication._core.replica.snapshot_sending import SnapshotSending
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication.errors import CorruptRecord, IncompatibleVersion
+from aegis_replication.events import SnapshotInstalled, SnapshotMade
+from aegis_replication.state_machine.base import Machine
+
+
+class SnapshotFlow:
+    """What one replica does with snapshots: takes its own, sends them as leader, and loads those that it is sent."""
+
+    __slots__ = (
+        "_commands",
+        "_machine",
+        "_patience_ms",
+        "_raft",
+        "_restore_pieces",
+        "least_index",
+        "received_bytes",
+        "restoring",
+        "sending",
+        "snapshots",
+    )
+
+    def __init__(
+        self,
+        raft: Raft,
+        machine: Machine,
+        commands: Commands,
+        snapshots: Snapshots,
+        sending: SnapshotSending,
+        *,
+        restore_pieces: int,
+        restoring: Restoring | None,
+    ) -> None:
+        """`restoring` is the snapshot that the node is still loading from its disk when it starts, if any."""
+        self._raft, self._machine, self._commands = raft, machine, commands
+        self.snapshots, self.sending = snapshots, sending
+        # Pieces of a snapshot that the machine takes in per turn.
+        self._restore_pieces = restore_pieces
+        # The snapshot that is taking the machine's place, step by step; None while there is none.
+        self.restoring = restoring
+        # No snapshot is taken of an earlier state than that after this entry.
+        self.least_index = 0
+        # How much of a leader's snapshot has arrived; 0 while none is on its way.
+        self.received_bytes = 0
+        # How long a transfer may stand still, its connection lost perhaps, and still keep the snapshot that it sends.
+        self._patience_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
+
+    @property
+    def loading(self) -> str:
+        """How much of a snapshot's state is loaded, such as "loading, 43 %"; "" while none is being loaded."""
+        return f"loading, {self.restoring.percent} %" if self.restoring is not None else ""
+
+    # --- taking snapshots ---
+
+    def save(self, effects: Effects) -> None:
+        """Take a snapshot unless that can't be done now; whoever needs one asks again.
+
+        The machine must show all that is committed or be at a planned snapshot, and no other may be in progress.
+        """
+        commands = self._commands
+        is_reached = not commands.unapplied or (
+            commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)
+        )
+        is_idle = is_reached and not self.snapshots.is_saving and self.restoring is None
+        if (
+            is_idle
+            and commands.applied >= self.least_index
+            and not self._raft.repair.lacks_state
+            and not commands.halted
+        ):
+            self.snapshots.save(self._machine, commands.applied, effects)
+
+    def save_if_due(self, now_ms: float, effects: Effects) -> None:
+        """Take a snapshot once enough commands or bytes were applied since the last one.
+
+        On a busy follower, the queue of committed entries may never run empty. So if entries wait, the snapshot is
+        planned for the current end of the queue.
+        """
+        sending = self.sending
+        is_sending = bool(sending.transfers) and sending.is_moving(now_ms - self._patience_ms)
+        snapshots = self.snapshots
+        if snapshots.is_due(is_sending=is_sending):
+            if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
+                snapshots.planned = self._raft.snapshot_meta()
+            self.save(effects)
+
+    def on_saved(self, event: SnapshotSaved, effects: Effects) -> None:
+        """Use this node's own snapshot, which is on disk now."""
+        if self.snapshots.on_saved(event):
+            effects.news.append(SnapshotMade(self._raft.group, event.meta.term, event.meta.index, event.size_bytes))
+
+    # --- sending them to followers ---
+
+    def on_output(self, output: Output, now_ms: float, effects: Effects) -> None:
+        """Begin the transfers that followers need, note which chunks they took, and store a leader's chunks."""
+        newest = self.snapshots.newest
+        # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
+        least = dict(output.state_requests) if self._raft.is_leader else {}
+        for target in dict.fromkeys((*output.snapshot_targets, *least)):
+            if newest is None or newest.index < least.get(target, 0):
+                if self._commands.applied >= least.get(target, 0):
+                    self.save(effects)
+            elif target in output.snapshot_targets or self.sending.targets().get(target) != newest:
+                self.sending.start(target, newest, now_ms)
+        for source, reply in output.chunk_replies:
+            if newest is not None:
+                self.sending.on_reply(source, reply, newest, now_ms)
+        for source, chunk in output.received_chunks:
+            effects.snapshot_requests.append(
+                StoreChunk(self._raft.group, source, chunk.meta, chunk.offset, chunk.total_bytes, chunk.data)
+            )
+
+    def send(self, now_ms: float, effects: Effects) -> None:
+        """Have the chunks read that may leave now; end transfers to followers that need no snapshot any more."""
+        role = self._raft.current_role
+        progress = role.replication.progress if isinstance(role, Leader) else {}
+        targets = self.sending.targets()
+        done = {to for to, meta in targets.items() if to not in progress or progress[to].has_reached(meta.index)}
+        self.sending.forget(done)
+        effects.snapshot_requests += self.sending.reads(now_ms)
+
+    def on_chunk_read(self, event: ChunkRead, now_ms: float, effects: Effects) -> None:
+        """Send a chunk to its follower. If the snapshot's file is gone, send the next snapshot, or take one."""
+        if event.is_damaged or (not event.data and event.meta == self.snapshots.newest):
+            self.snapshots.on_damaged(event.meta)
+            self.save(effects)
+        if not self._raft.is_leader:
+            return
+        newest = self.snapshots.newest
+        if self.sending.on_read(event, now_ms):
+            message = InstallSnapshot(self._raft.term, event.meta, event.offset, event.total_bytes, event.data)
+            effects.messages.append((event.target, self._raft.group, message))
+        elif not event.data and newest is not None and newest.id != event.meta.id:
+            self.sending.start(event.target, newest, now_ms)
+
+    # --- loading a leader's ---
+
+    def on_chunk_stored(self, event: ChunkStored, effects: Effects) -> None:
+        """Ask the leader for the next chunk of its snapshot; after the last one, begin to load the state."""
+        self.received_bytes = 0 if event.complete else event.next_offset
+        if not event.complete:
+            self._raft.on_snapshot_stored(event.source, event.snapshot, event.next_offset)
+            return
+        meta = event.meta
+        assert meta is not None, f"a complete snapshot {event.snapshot} without its head"
+        if not self._raft.on_snapshot_installed(event.source, meta):
+            self.snapshots.on_stored(meta, event.size_bytes)
+            return
+        self._commands.drop_unapplied()
+        self._raft.wait_for_state()
+        self.snapshots.on_installed(meta, event.size_bytes)
+        installed = SnapshotInstalled(self._raft.group, meta.term, meta.index, event.size_bytes, event.source)
+        self.restoring = Restoring(self._machine, event.pieces, meta, event.size_bytes, installed)
+        self.restore(effects)
+
+    def restore(self, effects: Effects) -> None:
+        """Let the machine take in a few more pieces of the snapshot that it is loading."""
+        restoring = self.restoring
+        assert restoring is not None, "nothing is being restored"
+        try:
+            if not restoring.advance(self._restore_pieces):
+                return
+        except CorruptRecord as damage:
+            if not restoring.is_start:
+                raise
+            self._lose_state(damage)
+        except IncompatibleVersion as error:
+            if restoring.is_start:
+                raise
+            self.restoring = None
+            self._commands.halt(error)
+            return
+        else:
+            self._commands.go_on_from(restoring.index)
+            self._raft.go_on()
+        self.restoring = None
+        if restoring.installed is not None:
+            effects.news.append(restoring.installed)
+
+    def _lose_state(self, damage: CorruptRecord) -> None:
+        """Wait for a leader's snapshot, as the one that this node started from is damaged. Raises if none can come."""
+        self._commands.unapplied.clear()
+        self.snapshots.newest = None
+        self._raft.on_state_damaged(damage.what)
+        if self._raft.repair.is_hopeless:
+            raise damage

@@ -1,0 +1,193 @@
+"""Snapshots on their way to followers, in chunks: a few at once, no faster than allowed, and resumed after a break.
+
+A follower answers each chunk with the offset that it wants next, and so acknowledges all bytes before it. A leader
+relies on nothing else to know where a transfer stands. After a lost connection, or on a new leader, the answer to the
+first chunk says where to go on.
+"""
+
+from typing import Final
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.messages import SnapshotReply
+from aegis_replication._core.replica.effects import ReadChunk
+from aegis_replication._core.replica.events import ChunkRead
+from aegis_replication.log import SnapshotMeta
+
+WINDOW_CHUNKS: Final = 4
+"""How many chunks one follower may be sent without an answer: enough for a round trip, and little for its memory."""
+
+_BURST_MS: Final = 50.0
+"""How much of the allowed rate may be caught up with, since timers are late."""
+
+_CHUNK_BYTES_MIN: Final = 256
+
+_FALLS_MAX: Final = 3
+"""How often a transfer may go back without getting further. After that it rests until Raft asks for it again."""
+
+
+class Pace:
+    """Bounds how fast a node sends snapshots, all groups and followers together."""
+
+    __slots__ = ("_bytes_per_ms", "_waiting", "ready_ms")
+
+    def __init__(self, bytes_per_second: int) -> None:
+        """`bytes_per_second` is the allowed rate; 0 means no bound."""
+        self._bytes_per_ms = bytes_per_second / 1000.0
+        # When the next chunk may leave.
+        self.ready_ms = 0.0
+        # The transfers that are ready to send, in the order in which they take turns.
+        self._waiting: dict[tuple[GroupId, NodeId], None] = {}
+
+    def bound(self, chunk_bytes: int) -> int:
+        """Return `chunk_bytes`, or less at a low rate: no chunk takes longer than 0.1 s, so slow transfers go on."""
+        if not self._bytes_per_ms:
+            return chunk_bytes
+        return min(chunk_bytes, max(int(100 * self._bytes_per_ms), _CHUNK_BYTES_MIN))
+
+    def may_spend(self, transfer: tuple[GroupId, NodeId], size_bytes: int, now_ms: float) -> bool:
+        """Whether a chunk of `size_bytes` may leave now. If so, it is counted as sent."""
+        if not self._bytes_per_ms:
+            return True
+        self._waiting.setdefault(transfer)
+        if now_ms < self.ready_ms or next(iter(self._waiting)) != transfer:
+            return False
+        del self._waiting[transfer]
+        self.ready_ms = max(self.ready_ms, now_ms - _BURST_MS) + size_bytes / self._bytes_per_ms
+        return True
+
+    def withdraw(self, transfer: tuple[GroupId, NodeId]) -> None:
+        """Let a transfer that has nothing to send now lose its turn."""
+        self._waiting.pop(transfer, None)
+
+
+class _Transfer:
+    """One snapshot on its way to one follower."""
+
+    __slots__ = ("acknowledged", "best", "falls", "fell_to", "is_reading", "meta", "moved_ms", "sent", "total_bytes")
+
+    def __init__(self, meta: SnapshotMeta, now_ms: float) -> None:
+        self.meta = meta
+        # Bytes that the follower has, as it said last, and where the next read begins.
+        # Invariant: sent - acknowledged <= WINDOW_CHUNKS chunks.
+        self.acknowledged = self.sent = 0
+        # Size of the snapshot's file; 0 until the first chunk was read.
+        self.total_bytes = 0
+        # Whether the host was asked for the chunk at `sent`.
+        self.is_reading = False
+        # The offset to which the transfer went back last; None: to none since it got further. The answers to chunks
+        # that were on their way then name the same offset again.
+        self.fell_to: int | None = None
+        # The highest offset acknowledged so far, and how often the transfer went back since.
+        self.best, self.falls = 0, 0
+        # When something was sent or acknowledged last.
+        self.moved_ms = now_ms
+
+    def fall_back(self, offset: int) -> None:
+        """Send again from `offset` on."""
+        self.acknowledged = self.sent = self.fell_to = offset
+        self.is_reading = False  # the chunk that the host may still be reading is ignored, as it has another offset
+        self.falls += 1
+
+
+class SnapshotSending:
+    """The snapshots of one group that this node, as leader, sends to followers."""
+
+    __slots__ = ("_chunk_bytes", "_group", "_pace", "transfers")
+
+    def __init__(self, group: GroupId, pace: Pace, chunk_bytes: int) -> None:
+        self._group, self._pace, self._chunk_bytes = group, pace, pace.bound(chunk_bytes)
+        # By follower; empty when nobody is being sent a snapshot.
+        self.transfers: dict[NodeId, _Transfer] = {}
+
+    def start(self, target: NodeId, meta: SnapshotMeta, now_ms: float) -> None:
+        """Start or restart sending snapshot `meta` to `target`. Its first answer says where to go on."""
+        self.transfers[target] = _Transfer(meta, now_ms)
+
+    def on_reply(self, target: NodeId, reply: SnapshotReply, newest: SnapshotMeta, now_ms: float) -> None:
+        """Take a follower's answer: it has all bytes before `reply.next_offset`."""
+        transfer = self.transfers.get(target)
+        if transfer is None or reply.snapshot != transfer.meta.id or transfer.meta != newest:
+            if transfer is None or transfer.meta != newest:
+                self.start(target, newest, now_ms)
+            return
+        offset = reply.next_offset
+        if offset > transfer.total_bytes > 0:
+            return  # no such offset exists: the peer is at fault
+        transfer.moved_ms = now_ms
+        if offset > transfer.acknowledged:
+            transfer.acknowledged = offset
+            # If the first chunk was the whole file, no further answer comes that would ask for the rest again.
+            if offset > transfer.sent or (not transfer.best and transfer.sent == transfer.total_bytes):
+                transfer.sent, transfer.is_reading = offset, False
+            if offset > transfer.best:
+                transfer.best, transfer.falls, transfer.fell_to = offset, 0, None
+        elif offset < transfer.sent and transfer.falls < _FALLS_MAX and offset != transfer.fell_to:
+            transfer.fall_back(offset)  # a chunk was lost or damaged, or the follower began anew
+
+    def reads(self, now_ms: float) -> list[ReadChunk]:
+        """Return the chunks that the host should read now, so that they can be sent."""
+        found: list[ReadChunk] = []
+        for target, transfer in self.transfers.items():
+            if not self._may_read(transfer):
+                self._pace.withdraw((self._group, target))
+            elif self._pace.may_spend((self._group, target), self._chunk_bytes, now_ms):
+                transfer.is_reading = True
+                found.append(ReadChunk(self._group, target, transfer.meta, transfer.sent, self._chunk_bytes))
+        return found
+
+    def _may_read(self, transfer: _Transfer) -> bool:
+        """Whether the next chunk of a transfer may be read: there is one, and few enough wait for an answer."""
+        if transfer.is_reading or transfer.sent >= transfer.total_bytes > 0:
+            return False
+        # Until its first answer the follower may have much of it already, or be gone.
+        chunks = WINDOW_CHUNKS if transfer.best else 1
+        return transfer.sent - transfer.acknowledged <= (chunks - 1) * self._chunk_bytes
+
+    def on_read(self, event: ChunkRead, now_ms: float) -> bool:
+        """Take a chunk that the host has read; returns whether it is still to be sent."""
+        transfer = self.transfers.get(event.target)
+        if transfer is None or not transfer.is_reading or (event.meta, event.offset) != (transfer.meta, transfer.sent):
+            return False
+        if not event.data:
+            self.forget({event.target})  # the file is gone, as a newer snapshot has replaced it or will
+            return False
+        transfer.is_reading = False
+        transfer.total_bytes = event.total_bytes
+        transfer.sent += len(event.data)
+        transfer.moved_ms = now_ms
+        return True
+
+    @property
+    def due_ms(self) -> float:
+        """When the next chunk may leave that only the allowed rate holds back; infinite if there is none."""
+        if any(map(self._may_read, self.transfers.values())):
+            return self._pace.ready_ms
+        return float("inf")
+
+    def sent_bytes(self, target: NodeId) -> int:
+        """Return how many bytes of its snapshot `target` was sent; 0 if it is sent none."""
+        transfer = self.transfers.get(target)
+        return transfer.sent if transfer is not None else 0
+
+    def in_flight_bytes(self, target: NodeId) -> int:
+        """Return how many bytes `target` was sent and hasn't acknowledged."""
+        transfer = self.transfers.get(target)
+        return transfer.sent - transfer.acknowledged if transfer is not None else 0
+
+    def forget(self, targets: set[NodeId]) -> None:
+        """End the transfers to `targets`."""
+        for target in targets & self.transfers.keys():
+            del self.transfers[target]
+            self._pace.withdraw((self._group, target))
+
+    def stop(self) -> None:
+        """End all transfers, as this replica no longer leads."""
+        self.forget(set(self.transfers))
+
+    def targets(self) -> dict[NodeId, SnapshotMeta]:
+        """Return which snapshot each follower is being sent."""
+        return {target: transfer.meta for target, transfer in self.transfers.items()}
+
+    def is_moving(self, since_ms: float) -> bool:
+        """Whether anything was sent or acknowledged since `since_ms`."""
+        return any(transfer.moved_ms >= since_ms for transfer in self.transfers.values())

@@ -1,0 +1,104 @@
+"""What a replica knows of the snapshots on its own disk, and how much it applied since the last one."""
+
+from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot
+from aegis_replication._core.replica.events import SnapshotSaved
+from aegis_replication._core.replica.snapshot_policy import first_to_keep, is_due
+from aegis_replication.log import Entry, RecoveredGroup, SnapshotMeta
+from aegis_replication.state_machine.base import DurableMachine, Machine
+
+
+class Snapshots:
+    """The snapshots of one group on this node. Only the host says which one is the newest on disk."""
+
+    __slots__ = ("_group", "_raft", "applied_bytes", "applied_commands", "newest", "planned", "saving", "size_bytes")
+
+    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup) -> None:
+        self._group, self._raft = group, raft
+        # The newest snapshot that is complete on disk. Followers that are too far behind are sent this one.
+        self.newest: SnapshotMeta | None = None if raft.repair.lacks_state else recovered.snapshot
+        # A snapshot that became due while committed entries waited. It is taken when the machine reaches its index.
+        self.planned: SnapshotMeta | None = None
+        # The snapshot that the host is writing.
+        self.saving: SnapshotMeta | None = None
+        # Size of the newest snapshot; 0 if this process neither wrote nor received it.
+        self.size_bytes = 0
+        # Commands, and bytes of their entries, that were applied since the last snapshot was begun.
+        self.applied_commands = sum(entry.count for entry in recovered.entries)
+        self.applied_bytes = sum(len(entry.frame) for entry in recovered.entries)
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether the host is writing a snapshot."""
+        return self.saving is not None
+
+    def on_applied(self, entry: Entry) -> None:
+        """Count an applied entry: the next snapshot will hold its effect."""
+        self.applied_bytes += len(entry.frame)
+        self.applied_commands += entry.count
+
+    def is_due(self, *, is_sending: bool) -> bool:
+        """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower."""
+        return self.saving is None and is_due(
+            self._raft.config,
+            commands=self.applied_commands,
+            size_bytes=self.applied_bytes,
+            snapshot_bytes=self.size_bytes,
+            is_sending=is_sending,
+        )
+
+    def is_planned_at(self, index: LogIndex) -> bool:
+        """Whether a snapshot is to be taken right after entry `index`."""
+        return self.planned is not None and self.planned.index == index
+
+    def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
+        """Have the host write the state as it is now, after entry `applied`."""
+        planned = self.planned if self.is_planned_at(applied) else None
+        self.saving, self.planned = planned or self._raft.snapshot_meta(), None
+        assert self.saving.index == applied, f"a snapshot at {self.saving.id} of a state at {applied}"
+        self.applied_commands = self.applied_bytes = 0
+        if isinstance(machine, DurableMachine):
+            machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
+        effects.snapshot_requests.append(SaveSnapshot(self._group, self.saving, machine.freeze()))
+
+    def on_saved(self, event: SnapshotSaved) -> bool:
+        """Use the snapshot that the host has written, and forget the log before it except for a tail for followers.
+
+        Returns False if a later snapshot came from a leader meanwhile. That one stays the newest.
+        """
+        assert self.saving == event.meta, f"snapshot {event.meta.id} saved, {self.saving} was asked for"
+        self.saving = None
+        if self.newest is not None and self.newest.index >= event.meta.index:
+            return False
+        self._adopt(event.meta, event.size_bytes)
+        return True
+
+    def on_damaged(self, meta: SnapshotMeta) -> None:
+        """Forget snapshot `meta`, whose file is damaged or gone, so that another one is taken in its place."""
+        if self.newest == meta:
+            self.newest = None
+
+    def on_failed(self) -> None:
+        """Forget a snapshot that the host could not write. The next is due when as much has been applied again."""
+        self.saving = None
+        self.applied_commands = self.applied_bytes = 0
+
+    def on_installed(self, meta: SnapshotMeta, size_bytes: int) -> None:
+        """Note a leader's snapshot that has replaced this replica's state and log."""
+        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
+        self.applied_commands = self.applied_bytes = 0
+
+    def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
+        """Note a leader's snapshot that the state doesn't need, since it got that far by applying entries meanwhile.
+
+        On disk it has replaced this node's own snapshot, so followers of this node must be sent that one.
+        """
+        is_of_this_log = self._raft.log.term_at(meta.index) == meta.term
+        if is_of_this_log and (self.newest is None or self.newest.index < meta.index):
+            self._adopt(meta, size_bytes)
+
+    def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
+        """Take `meta` for the newest snapshot, and let Raft forget the log before it."""
+        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
+        self._raft.on_snapshot_saved(meta, first_to_keep(self._raft, meta.index))

@@ -1,0 +1,40 @@
+"""What a replica starts from, and the limits on what it does at once."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication.log import RecoveredGroup
+from aegis_replication.state_machine.base import Machine
+
+
+class ReplicaLimits(msgspec.Struct, frozen=True):
+    """How much of each kind may wait, and how much is done in one turn. RaftConfig bounds the bytes of commands."""
+
+    frame_bytes: int = 1024 * 1024  # of commands in one entry; a larger command has an entry of its own
+    frame_commands: int = 4096  # in one entry
+    turn_bytes: int = 4 * 1024 * 1024  # of commands put into new entries in one turn
+    waiting_commands: int = 100_000  # without an answer; more are refused as OVERLOADED, like more reads
+    waiting_reads: int = 100_000
+    waiting_read_bytes: int = 16 * 1024 * 1024
+    chunk_bytes: int = 240 * 1024  # of a snapshot in one message, so that it fits into one packet
+    restore_pieces: int = 2  # of a snapshot that the machine takes in per turn
+    apply_commands: int = 2000  # applied in one turn; the others wait for the next, so that heartbeats are never late
+    compare_every_ms: float = 5_000.0  # shortest pause between comparisons of the replicas' states; infinite: none
+
+
+class GroupSpec(msgspec.Struct):
+    """What a replica starts from."""
+
+    config: RaftConfig
+    machine: Machine
+    recovered: RecoveredGroup
+    bootstrap: Configuration | None = None  # the first configuration, for an empty data directory
+    listening_ms: float = 0.0  # how long a lone founder waits for calls from members of an earlier cluster
+    snapshot_pieces: Iterable[bytes] | None = None  # the machine's state in `recovered.snapshot`
+    snapshot_bytes: int = 0  # size of that snapshot, to say how much of it is loaded
+    limits: ReplicaLimits = ReplicaLimits()
+    introduction: Introduction = Introduction()  # what this node says of itself

@@ -1,0 +1,44 @@
+"""Whether a command belongs to the shard that it was sent to: by its keys, and by the other shards that it names."""
+
+from typing import Any, Final
+
+from aegis_replication._base.ids import FIRST_SHARD, GroupId, SessionId
+from aegis_replication._core.transactions.commands import Commit, Decide, Forget, Prepare, Resolve, anchor_of, place_of
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.shard.catalog import Catalog
+from aegis_replication.shard.map import Shard, ShardMap, token_of
+from aegis_replication.state_machine.commands import keys_of
+
+_TWO_PHASE: Final = frozenset((Prepare, Commit, Decide, Resolve, Forget))
+
+
+def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Catalog) -> str:
+    """Return why `shard` can't take a decoded command yet; "" if it can. Raises InvalidCommand if it never can."""
+    session, sequence, _, body = command
+    if type(body) in _TWO_PHASE:
+        _check_transaction(body, (shard.id, session, sequence))
+        if type(body) is Prepare and (anchor := anchor_of(body.transaction)) not in catalog.placements:
+            return f"shard {anchor}, the anchor of this transaction, isn't known here yet: send again"
+    strategy = catalog.sharding.strategy
+    for key in () if body is None else keys_of(body):
+        token = token_of(strategy, key)
+        if token < shard.start or (shard.end is not None and token >= shard.end):
+            owner = ShardMap(strategy, catalog.shards).shard_for_key(key).id
+            where = "a new shard" if owner == shard.id else f"shard {owner}"
+            raise InvalidCommand(f"key {key[:100]!r} belongs to {where}, not {shard.id}: send it there")
+    return ""
+
+
+def _check_transaction(command: Any, place: tuple[GroupId, SessionId, int]) -> None:
+    """Raise InvalidCommand if a command, sent to this shard, session and sequence, could not be settled rightly."""
+    shard, session, _ = place
+    if isinstance(command, Prepare):
+        if not session or anchor_of(command.transaction) <= shard:
+            raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its anchor")
+    elif isinstance(command, Commit):
+        if place_of(command.transaction) != place:
+            raise InvalidCommand("a Commit must have the shard, session and sequence that its transaction's id names")
+        if not all(FIRST_SHARD <= other < shard for other in command.others):
+            raise InvalidCommand(f"a Commit in shard {shard} names {command.others[:10]}: name only lower shards")
+    elif isinstance(command, Decide) and any(anchor_of(transaction) != shard for transaction, _ in command.items):
+        raise InvalidCommand(f"shard {shard} is not the anchor of these transactions: send a Decide to their anchor")

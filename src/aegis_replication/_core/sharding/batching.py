@@ -1,0 +1,58 @@
+"""Gathering: a busy leader of several shards lets small commands wait for a few milliseconds.
+
+An entry costs about as much as thirty small commands, however little is in it. Commands that are spread over many
+shards make small entries. Gathered, they make fewer ones, which all share one flush and one write to each peer.
+"""
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from aegis_replication._core.replica.events import Requested
+
+_BUSY_COMMANDS: Final = 6
+"""With fewer commands under way on a node, none waits."""
+
+_PAUSE_MS_PER_COMMAND: Final = 0.3
+_PAUSE_MS_MAX: Final = 8.0
+
+_ENOUGH_PER_SHARD: Final = 32
+_ENOUGH_BYTES: Final = 256 * 1024
+"""Commands for each busy shard, and bytes in all, that end a pause: waiting for more would save little."""
+
+
+class Gathering:
+    """The commands of one node that their shards' replicas haven't been given yet."""
+
+    __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands")
+
+    def __init__(self) -> None:
+        self.commands: list[Requested] = []
+        self._size_bytes = 0
+        # The pause ends at this time, or with so many commands.
+        self._until_ms = -inf
+        self._enough = 0
+
+    def add(self, command: Requested) -> None:
+        """Keep a command until `due_ms`."""
+        self.commands.append(command)
+        self._size_bytes += len(command.body)
+
+    @property
+    def due_ms(self) -> float:
+        """When the commands are to be taken; infinite if there are none."""
+        if not self.commands:
+            return inf
+        return -inf if len(self.commands) >= self._enough or self._size_bytes >= _ENOUGH_BYTES else self._until_ms
+
+    def take(self) -> list[Requested]:
+        """Remove and return all commands, in the order in which they came."""
+        commands, self.commands, self._size_bytes = self.commands, [], 0
+        return commands
+
+    def begin_pause(self, under_way: Iterable[int], now_ms: float) -> None:
+        """Let the next commands wait if the node is busy. `under_way` has each shard's count of unanswered commands."""
+        busy = [count for count in under_way if count]
+        is_busy = len(busy) > 1 and sum(busy) >= _BUSY_COMMANDS
+        self._until_ms = now_ms + min(_PAUSE_MS_PER_COMMAND * sum(busy), _PAUSE_MS_MAX) if is_busy else -inf
+        self._enough = _ENOUGH_PER_SHARD * len(busy)

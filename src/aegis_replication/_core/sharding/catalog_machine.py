@@ -1,0 +1,103 @@
+"""The machines of a sharded cluster: that of the catalog, and that of a shard.
+
+The catalog's machine decides nothing. Its leader computes each revision, so nodes of different versions can't disagree.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._core.sharding.shard_machine import ShardState
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import Entry
+from aegis_replication.shard.catalog import Catalog
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
+from aegis_replication.state_machine.store import OrderedStore
+
+_SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
+_SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
+"""Bytes of results that one session, and all sessions of a shard, may keep. They decide states: never change them."""
+
+
+class Revise(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Replace the catalog by `changed` if it still has the revision named there. Placements that are left out stay."""
+
+    changed: Catalog
+
+
+def revision_command(old: Catalog, new: Catalog) -> Revise:
+    """Return the command that turns the catalog `old` into `new`."""
+    differing = {shard: each for shard, each in new.placements.items() if each != old.placements.get(shard)}
+    return Revise(replace(new, revision=old.revision, placements=differing))
+
+
+class CatalogMachine:
+    """The CommandMachine that holds the catalog."""
+
+    __slots__ = ("_index", "catalog", "handlers", "kind")
+
+    def __init__(self) -> None:
+        self.kind = "catalog"
+        self.catalog = Catalog()
+        self.handlers: Mapping[type, Callable[[Any], Any]] = {Revise: self._revise}
+        self._index = 0  # of the entry that is being applied
+
+    def begin(self, entry: Entry) -> None:
+        """Note the entry of the next command: its index becomes the revision."""
+        self._index = entry.index
+
+    def _revise(self, command: Revise) -> bool:
+        """Make the next revision; returns False if the command was computed from an earlier one."""
+        old, changed = self.catalog, command.changed
+        if changed.revision != old.revision:
+            return False
+        self.catalog = replace(changed, revision=self._index, placements=old.placements | changed.placements)
+        return True
+
+    def check(self, command: Any) -> None:
+        """Refuse every command of a client."""
+        raise InvalidCommand("only the cluster's manager changes the catalog: use `aegis shard` or `aegis node`")
+
+    def query(self, query: bytes) -> Any:
+        """Refuse every query: the catalog holds no keys."""
+        raise InvalidCommand("group 0 is the catalog and holds no keys: ask the shard that ROUTES names")
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return the catalog as one piece. Its dicts have the order of the log on every replica."""
+        return iter([msgspec.msgpack.encode(self.catalog)])
+
+    def restore(self, pieces: Iterable[bytes]) -> None:
+        """Replace the catalog by the one that `freeze` wrote."""
+        self.catalog = msgspec.msgpack.decode(b"".join(pieces), type=Catalog)
+
+
+def catalog_machine() -> SessionMachine:
+    """Return a new machine for the catalog's group."""
+    return SessionMachine(CatalogMachine())
+
+
+def catalog_of(machine: Any) -> Catalog:
+    """Return the catalog that a machine of `catalog_machine` has applied."""
+    catalog: Catalog = machine.inner.catalog
+    return catalog
+
+
+def shard_machine(
+    limits: KeyValueLimits | None = None,
+    *,
+    sessions_max: int = SESSIONS_MAX,
+    idle_ms: int = IDLE_MS,
+    store: OrderedStore | None = None,
+) -> SessionMachine:
+    """Return a new machine for a shard. It keeps fewer results than that of a single group: a node has many."""
+    machine: SessionMachine = SessionMachine(
+        ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote), store),
+        sessions_max=sessions_max,
+        idle_ms=idle_ms,
+        result_bytes_max=_SESSION_RESULT_BYTES,
+        all_result_bytes_max=_SHARD_RESULT_BYTES,
+    )
+    return machine

@@ -1,0 +1,339 @@
+"""The engine of a sharded cluster's node: it opens and frees replicas as the catalog says, and reports on them."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from random import Random
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.messages import TimeoutNow
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import (
+    LeavingSoon,
+    PeerConnected,
+    Persisted,
+    Received,
+    Requested,
+    RoomChanged,
+    SnapshotsDropped,
+    Ticked,
+)
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding.backups import ShardBackups
+from aegis_replication._core.sharding.batching import Gathering
+from aegis_replication._core.sharding.freeing import Freeing
+from aegis_replication._core.sharding.manager import Manager
+from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._core.sharding.requests import ShardRequests
+from aegis_replication._core.sharding.resolver import Settler
+from aegis_replication._core.sharding.saved_catalog import SavedCatalog
+from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_introduction, shard_spec
+from aegis_replication.log import NOTHING, HardState, RecoveredGroup
+from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.reports import Report, Settle
+
+_PAUSE_PERIODS: Final = 10
+"""For how many periods a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
+
+_CLUSTER_KINDS: Final = wire.routed_to("home", "sharding")
+_GATHERED_MAX: Final = 512
+"""So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
+
+
+class ShardedEngine(ReplicationEngine):
+    """An engine whose home group is the catalog, and whose other replicas come and go.
+
+    Once a period, which is a maximum election timeout, it compares its replicas with the catalog and sends a report.
+    """
+
+    __slots__ = (
+        "_closed",
+        "_empty_spec",
+        "_gathering",
+        "_handover_ms",
+        "_introductions",
+        "_is_leaving",
+        "_next_period_ms",
+        "_options",
+        "_requests",
+        "_room",
+        "_period_ms",
+        "_saved",
+        "_settler",
+        "backups",
+        "freeing",
+        "manager",
+    )
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        groups: Mapping[GroupId, GroupSpec],
+        options: ShardOptions,
+        random: Random,
+        now_ms: float,
+        remember: int = 0,
+    ) -> None:
+        """`groups` are the catalog's group and all shards on the disk, each with the settings of the whole node."""
+        spec = groups[CATALOG_GROUP]
+        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms, remember=remember)
+        self._options = options
+        self._empty_spec = replace(
+            spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0
+        )
+        # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
+        self._closed = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
+        self._saved = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
+        self._period_ms = spec.config.election_timeout_max_ms
+        self._next_period_ms = now_ms
+        self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
+        self.manager = Manager(self.home, options.founding)
+        self._requests = ShardRequests(self.home, self.manager)
+        # What each peer said of itself when it connected last, as shards are told it.
+        self._introductions: dict[NodeId, Introduction] = {}
+        # By shard: when this node may try again to hand it over to its wanted leader.
+        self._handover_ms: dict[GroupId, float] = {}
+        self._settler = Settler(self.home, self.replicas, self._replica, self._saved, random)
+        self.backups = ShardBackups(self.replicas, self._replica, self._saved)
+        self._gathering = Gathering()
+        self._room = RoomChanged(None)
+        self._is_leaving = False
+        self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
+        self._after_collect({CATALOG_GROUP: self.home}, self._effects)
+
+    def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
+        """Return the constructor of the replica of `group`."""
+        return Replica if group == CATALOG_GROUP else partial(ShardReplica, self._saved)
+
+    @property
+    def catalog(self) -> Catalog:
+        """The catalog that this node acts on. Its revision only rises, also over restarts."""
+        return self._saved.catalog
+
+    def departure(self) -> str:
+        """Return why this node is leaving the cluster, by the catalog or its members; "" if it stays."""
+        row = self.catalog.nodes.get(self.node)
+        return "it is being decommissioned" if row is not None and row.wanted == "leaving" else super().departure()
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the host must send the next Ticked at the latest."""
+        return min(
+            super().deadline_ms, self._next_period_ms, self._gathering.due_ms, self._settler.due_ms, self.backups.due_ms
+        )
+
+    def take_effects(self) -> Effects:
+        """Pass on gathered commands and settle transactions when due; return all that the host is to do now."""
+        if self.now_ms >= self._gathering.due_ms:
+            self._take_gathered()
+        if self.now_ms >= self._settler.due_ms:
+            self._settler.look(self.now_ms, self._effects)
+        effects = super().take_effects()
+        if self.backups.running:
+            self.backups.advance(self.now_ms, effects.replies)
+        if self._settler.pending:
+            self._settler.take_replies(effects)
+        return effects
+
+    def _take_gathered(self) -> None:
+        """Give the gathered commands to their shards."""
+        for event in self._gathering.take():
+            self._requests.on_shard_request(event, self._replica(event.group), self._effects)
+        self._gathering.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
+
+    # --- following the catalog ---
+
+    def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
+        """Go on with the shards whose members have changed, and with all of them in a new period or revision."""
+        self._settler.watch(collected.values(), self.now_ms)
+        is_report_due = False
+        for replica in collected.values():
+            if isinstance(replica, ShardReplica):
+                if replica.has_split:  # a period begins, to report it and to found the new shard if that is known
+                    replica.has_split, self._next_period_ms = False, self.now_ms
+                if replica.has_new_members:
+                    self._steer(replica)
+                    is_report_due = is_report_due or replica.raft.is_leader
+        if CATALOG_GROUP in collected:
+            if is_revised := self._saved.advance(effects):
+                self._requests.set_catalog(self.catalog)
+                self._update_settings()
+            if is_revised or self.now_ms >= self._next_period_ms:
+                self._next_period_ms = self.now_ms + self._period_ms
+                self._follow_catalog(effects)
+                is_report_due = True
+        if is_report_due:
+            self._send_report(effects)
+        if (is_report_due or CATALOG_GROUP in collected) and self.manager.advance(effects):
+            self._replica(CATALOG_GROUP)
+
+    def _update_settings(self) -> None:
+        """Give the shards the budgets and timeouts that suit their number in the present catalog."""
+        config = shard_config(self.home.raft.config, self.catalog)
+        for shard, replica in self.replicas.items():
+            if shard in self.catalog.placements:
+                replica.raft.set_config(config)
+
+    def _is_named(self) -> bool:
+        """Whether the catalog means this very data directory. A new one must not take the places of a lost one."""
+        row = self.catalog.nodes.get(self.node)
+        return row is not None and row.incarnation == self._own_introduction.incarnation
+
+    def _follow_catalog(self, effects: Effects) -> None:
+        """Free the replicas that have moved away, open those that are wanted here, and steer those that lead."""
+        self.freeing.end_pauses(self.now_ms)
+        if not self._is_named():
+            return
+        held = self.catalog.held_by(self.node)
+        for shard in sorted({*self.replicas, *self._closed} - {CATALOG_GROUP, *held}):
+            self._free(shard, effects)
+        for shard in held:
+            placement = self.catalog.placements[shard]
+            if shard not in self.replicas and shard not in self.freeing.until_ms:
+                self._open(placement, effects)
+            if isinstance(replica := self._replica(shard), ShardReplica):
+                replica.raft.on_known_committed(placement.committed)
+                if isinstance(parent := self.replicas.get(placement.parent), ShardReplica):
+                    replica.inherit(parent.state.split_off, effects)
+                self._steer(replica)
+                is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
+                if is_due and reconciliation.hand_to_wanted_leader(replica.raft, self.catalog):
+                    self._handover_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
+
+    def _open(self, placement: Placement, effects: Effects) -> None:
+        """Open the replica of a shard: the one on the disk, or an empty one."""
+        shard = placement.shard.id
+        spec = self._closed.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
+        replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
+        replica.raft.listen_to_all()
+        for peer, introduction in self._introductions.items():
+            if peer in self.home.raft.introductions:  # still connected
+                replica.on_introduction(peer, introduction)
+        if self._room.room_bytes is not None:
+            replica.on_room_changed(0, self._room.why, effects)
+
+    def _free(self, shard: GroupId, effects: Effects) -> None:
+        """Close the replica of a shard that has moved away, and have the disk forget it."""
+        if replica := self.replicas.pop(shard, None):
+            replica.close(effects)
+        for table in (self._closed, self._dirty, self._handover_ms):
+            table.pop(shard, None)
+        self.freeing.begin(shard, effects)
+
+    def _steer(self, replica: ShardReplica) -> None:
+        """Let a shard's replica take its next step towards the placement, if it leads."""
+        replica.has_new_members = False
+        if replica.may_steer:
+            self._replica(replica.group)
+            reconciliation.steer(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
+
+    # --- reports ---
+
+    def _send_report(self, effects: Effects) -> None:
+        """Tell the catalog's leader what this node holds."""
+        leader = self.home.raft.leader
+        if leader is None:
+            return
+        report = Report(
+            self._own_introduction.incarnation,
+            self.catalog.revision,
+            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, ShardReplica)},
+            (*self.freeing.until_ms, *self._closed),
+            self._options.site,
+            may_lead=self.home.raft.config.priority > 0,
+            is_full=bool(self.home.full),
+        )
+        if leader == self.node:
+            self.manager.on_report(self.node, report)
+        else:
+            effects.messages.append((leader, CATALOG_GROUP, report))
+
+    # --- events ---
+
+    def _on_ticked(self, event: Ticked) -> None:
+        """Tell the time, and begin a period if one is due."""
+        super()._on_ticked(event)
+        if event.now_ms >= self._next_period_ms:
+            self._replica(CATALOG_GROUP)
+
+    def _on_received(self, event: Received) -> None:
+        """Give a report to the manager, a Settle to the settler, and another message to the replica of its group."""
+        source, message, replica = event.source, event.message, self._replica(event.group)
+        if isinstance(message, Report):
+            self.manager.on_report(source, message)
+        elif isinstance(message, Settle):
+            self._settler.on_message(event.group, message, self._effects)
+        elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
+            return
+        elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
+            self._effects.messages.append((source, event.group, message))
+        elif not isinstance(message, wire.Gossip):
+            replica.on_message(source, message, self._effects)
+
+    def _declines_to_lead(self, replica: Replica) -> bool:
+        """Whether this node is about to stop, or is drained and offered the catalog, as for its high priority."""
+        row = self.catalog.nodes.get(self.node)
+        return self._is_leaving or (replica is self.home and row is not None and row.wanted != "up")
+
+    def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
+        """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""
+        configuration, told = replica.raft.configuration, self._introductions.get(peer)
+        incarnation = told.incarnation if told else 0
+        if configuration.incarnations.get(peer, incarnation) == incarnation:
+            return False
+        row = self.catalog.nodes.get(peer)
+        is_log_older = configuration.placement < self.catalog.placements[replica.group].version
+        return not (is_log_older and row is not None and row.incarnation == incarnation)
+
+    def _on_requested(self, event: Requested) -> None:
+        """Have a client's request checked against the catalog, and answered."""
+        if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
+            self._gathering.add(event)
+            if len(self._gathering.commands) >= _GATHERED_MAX:
+                self._take_gathered()
+        elif event.kind == wire.SHARD_BACKUP:
+            self.backups.on_request(event.body, (event.connection, event.number), self.now_ms, self._effects.replies)
+        elif event.group == CATALOG_GROUP or event.kind in _CLUSTER_KINDS:
+            self._replica(CATALOG_GROUP)
+            self._requests.on_cluster_request(event, self._effects)
+        else:
+            self._requests.on_shard_request(event, self._replica(event.group), self._effects)
+
+    def _on_persisted(self, event: Persisted) -> None:
+        """Tell a replica that a write is on disk, or go on freeing a shard."""
+        if event.group in self.freeing.until_ms:
+            self.freeing.on_persisted(event.group, event.number, self._effects)
+        else:
+            super()._on_persisted(event)
+
+    def _on_snapshots_dropped(self, event: SnapshotsDropped) -> None:
+        """Note that the disk holds nothing of a shard any more."""
+        self.freeing.on_dropped(event.group, self.now_ms)
+
+    def _on_peer_connected(self, event: PeerConnected) -> None:
+        """Remember what the peer says of itself, and tell all replicas."""
+        self._introductions[event.peer] = shard_introduction(event.introduction)
+        super()._on_peer_connected(event)
+
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+        """Tell one replica what a peer says of itself. The commands that it names are those of shards."""
+        told = replace(introduction, commands=b"") if replica is self.home else self._introductions[peer]
+        replica.on_introduction(peer, told)
+
+    def _on_leaving_soon(self, event: LeavingSoon) -> None:
+        """Hand over all groups, and take none back."""
+        self._is_leaving = True
+        super()._on_leaving_soon(event)
+
+    def _on_room_changed(self, event: RoomChanged) -> None:
+        """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
+        self._room = event
+        super()._on_room_changed(event)

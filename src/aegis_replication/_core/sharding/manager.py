@@ -1,0 +1,220 @@
+"""The cluster manager: on the catalog's leader, it turns reports and operators' requests into revisions.
+
+It sends no orders and keeps nothing that must survive: the next leader decides from the catalog and new reports.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.config import DEFAULTS
+from aegis_replication._core.protocol.admin import AdminRequest
+from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
+from aegis_replication._core.protocol.replies import Caller, reply_invalid, reply_refused, reply_results
+from aegis_replication._core.replica.administration import WAITING_MAX
+from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding import decisions, orders, splits
+from aegis_replication._core.sharding.catalog_machine import catalog_of, revision_command
+from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.overview import describe
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.log import Kind
+from aegis_replication.shard.catalog import Catalog, Sharding
+from aegis_replication.shard.reports import Report
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+
+_USUAL_PACE: Final[int] = DEFAULTS["snapshot_bytes_per_second"]
+
+
+class Manager:
+    """Decides while this node leads the catalog: one revision at a time, each from a log that is applied whole."""
+
+    __slots__ = ("_due_ms", "_founding", "_home", "_requests", "_survey", "_term", "_unanswered")
+
+    def __init__(self, home: Replica, founding: Sharding | None) -> None:
+        self._home, self._founding = home, founding
+        # The term that `_survey` is of; 0: this node doesn't lead.
+        self._term = 0
+        self._survey = Survey(home.raft.config.election_timeout_max_ms, home.now_ms)
+        # When to decide again.
+        self._due_ms = 0.0
+        # Requests that wait for their turn, and the caller whose revision is in the log and not applied yet.
+        self._requests: deque[tuple[ManagementRequest, Caller]] = deque()
+        self._unanswered: list[Caller] = []
+
+    @property
+    def _catalog(self) -> Catalog:
+        """The catalog that this node has applied."""
+        return catalog_of(self._home.machine)
+
+    def overview(self) -> ShardOverview | None:
+        """Return the shards and nodes; None unless this node leads the catalog and has heard the others."""
+        is_known = self._term and self._catalog.revision and self._survey.is_complete
+        return self._describe(self._catalog) if is_known else None
+
+    def _describe(self, catalog: Catalog) -> ShardOverview:
+        """Return the overview of `catalog`."""
+        return describe(catalog, self._survey, self._home.raft.config.snapshot_bytes_per_second or _USUAL_PACE)
+
+    # --- input ---
+
+    def on_report(self, node: NodeId, report: Report) -> None:
+        """Note a member's report. While shards move or split, the next decision follows soon."""
+        home = self._home
+        if not self._term or home.raft.configuration.incarnations.get(node, report.incarnation) != report.incarnation:
+            return
+        before = self._survey.reports.get(node)
+        self._survey.add(node, report)
+        is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
+        if is_moving or before is None or before.revision != report.revision:
+            self._due_ms = min(self._due_ms, home.now_ms + home.raft.config.heartbeat_interval_ms / 2)
+
+    def on_request(self, request: ManagementRequest, caller: Caller, effects: Effects) -> None:
+        """Keep an operator's request for `advance`. Raises ChangePending if too many wait."""
+        if not self._home.raft.is_leader:
+            effects.replies.append(self._home.not_leader(caller))
+        elif len(self._requests) >= WAITING_MAX:
+            raise ChangePending(f"{WAITING_MAX:,} requests about shards wait already: ask again later")
+        else:
+            self._requests.append((request, caller))
+
+    def check_member_change(self, request: AdminRequest) -> None:
+        """Raise WouldLoseQuorum for a request that removes a node which a shard needs; ChangePending if not known."""
+        members = self._home.raft.configuration
+        if nodes := orders.cut_off_by(request, members):
+            if not self._may_decide():
+                raise ChangePending("the catalog's leader is new or busy: ask again in a moment")
+            staying = members.members.difference(nodes, members.promotions.values())
+            for node in nodes:
+                told = self._home.raft.introductions.get(node)
+                is_down = told is None or told.incarnation != members.incarnations.get(node, told.incarnation)
+                orders.check_removal(node, staying, self._catalog, self._survey, is_down=is_down)
+
+    # --- deciding ---
+
+    def advance(self, effects: Effects) -> bool:
+        """Answer requests, and take the next step if one is due. Returns whether the catalog's Raft has work."""
+        home, raft = self._home, self._home.raft
+        if (term := raft.term if raft.is_leader else 0) != self._term or (self._requests and not term):
+            self._start_over(term, effects)
+        if not term:
+            return False
+        self._survey.tick(home.now_ms, raft.configuration.members)
+        if not self._may_decide():
+            return False
+        if not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
+            return False
+        catalog = self._catalog
+        if not catalog.revision:
+            return self._found(effects)
+        if self._unanswered:
+            reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
+        # What has happened is committed first, so that nodes learn of it before anything is placed on them.
+        noted = splits.note_splits(catalog, self._survey)
+        noted = decisions.note_leaders(decisions.note_settled(noted, self._survey), self._survey)
+        noted = decisions.note_nodes(noted, raft.configuration, self._survey)
+        if self._revise(noted, effects) or self._answer_requests(effects):
+            return True
+        self._due_ms = home.now_ms + self._survey.period_ms
+        planned = splits.order_oversized(decisions.begin_moves(catalog, self._survey), self._survey)
+        return self._revise(planned, effects) or self._change_members()
+
+    def _may_decide(self) -> bool:
+        """Whether this node leads, has applied its whole log, and has heard the nodes."""
+        raft = self._home.raft
+        is_applied = self._home.applied == raft.log.last_index
+        return raft.may_propose and self._term == raft.term and is_applied and self._survey.is_complete
+
+    def _start_over(self, term: int, effects: Effects) -> None:
+        """Forget the reports of an earlier leadership, and send its callers to the next leader."""
+        callers = [*self._unanswered, *(caller for _, caller in self._requests)]
+        effects.replies.extend(map(self._home.not_leader, callers))
+        self._requests.clear()
+        self._unanswered.clear()
+        self._term, self._survey = term, Survey(self._survey.period_ms, self._home.now_ms)
+
+    def _found(self, effects: Effects) -> bool:
+        """Propose the first catalog. A node that was given no settings lets another one lead."""
+        raft = self._home.raft
+        if self._founding is not None:
+            return self._revise(decisions.found(self._founding, raft.configuration, self._survey), effects)
+        if self._home.now_ms < self._due_ms:
+            return False
+        self._due_ms = self._home.now_ms + 100 * self._survey.period_ms
+        self._log("the cluster has no shards yet: start this node with [sharding], as at first", True, effects)
+        self._home.hand_over()
+        return True
+
+    def _answer_requests(self, effects: Effects) -> bool:
+        """Answer the waiting requests, up to the first that needs a revision. Returns whether one did."""
+        while self._requests:
+            request, caller = self._requests.popleft()
+            try:
+                changed = orders.carry_out(request, self._catalog, self._survey)
+            except InvalidArgument as error:
+                effects.replies.append(reply_invalid(caller, error))
+            except (ChangePending, ChangeRefused) as error:
+                effects.replies.append(reply_refused(caller, error))
+            else:
+                if not getattr(request, "is_dry_run", False) and self._revise(changed, effects):
+                    self._unanswered.append(caller)
+                    return True
+                reply_results([caller], [self._describe(changed)], effects.replies)
+        return False
+
+    def _revise(self, changed: Catalog, effects: Effects) -> bool:
+        """Propose `changed` as the next revision, unless it equals the catalog. Returns whether it was proposed."""
+        home, catalog = self._home, self._catalog
+        if changed == catalog:
+            return False
+        command = encode_command(NO_SESSION, 0, 0, revision_command(catalog, changed))
+        home.raft.propose(Kind.COMMANDS, home.machine.join([command]), count=1)
+        for line, is_alarming in _news(catalog, changed):
+            self._log(line, is_alarming, effects)
+        if not catalog.revision:
+            for note in self._describe(changed).notes:
+                self._log(note, True, effects)
+        return True
+
+    def _change_members(self) -> bool:
+        """Begin a change of the catalog's own members, or hand over if this node is drained. True if either began."""
+        raft, catalog = self._home.raft, self._catalog
+        if catalog.nodes[raft.node].state != "up":
+            for node in raft.configuration.voters:
+                if catalog.nodes[node].state == "up" and self._survey.has_room(node):
+                    with suppress(ChangeRefused):
+                        raft.transfer(node)
+                        return True
+        if change := decisions.next_member_change(catalog, raft.configuration, self._survey):
+            with suppress(ChangePending, ChangeRefused):
+                return raft.propose_change(change) is not None
+        return False
+
+    def _log(self, line: str, is_alarming: bool, effects: Effects) -> None:
+        """Have the host log one line."""
+        raft = self._home.raft
+        effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, line, is_alarming))
+
+
+def _news(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
+    """Yield the log lines about a revision, each with whether an operator should look at it."""
+    if not old.revision:
+        yield f"begins a sharded cluster: {new.sharding.describe()}", False
+        return
+    for node, row in new.nodes.items():
+        if node in old.nodes and row.state != old.nodes[node].state:
+            yield f"{node} is {'removed' if row.is_removed else row.state}", row.is_lost
+    for shard, placement in new.placements.items():
+        before, voters = old.placements.get(shard), ", ".join(placement.shard.voters) or "no node"
+        if before is None:
+            yield f"shard {shard} is split off from shard {placement.parent}, on {voters}", False
+        elif placement.version != before.version:
+            yield f"shard {shard} moves to {voters}: {placement.why}", False
+        elif before.settled_version not in (0, placement.settled_version):
+            yield f"shard {shard} has moved to {voters}", False
+    was_founded, is_founded = (all(each.settled_version for each in side.placements.values()) for side in (old, new))
+    if is_founded and not was_founded and not new.splits:
+        yield f"all {len(new.placements)} shards have leaders", False

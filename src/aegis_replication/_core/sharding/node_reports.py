@@ -1,0 +1,96 @@
+"""What the catalog's leader knows of the nodes: their last reports, and for how long each has been silent."""
+
+from collections.abc import Collection
+from typing import Final
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.planning import Move
+from aegis_replication.shard.reports import ReplicaReport, Report
+
+ANSWER_PERIODS: Final = 5
+"""A node answers if its last report is younger than so many periods."""
+
+
+class Survey:
+    """The reports that came during one leadership. A new leader knows none, and counts all silences from 0."""
+
+    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "last_plan", "reports", "period_ms")
+
+    def __init__(self, period_ms: float, now_ms: float) -> None:
+        self.period_ms, self._now_ms = period_ms, now_ms
+        # For how long this leader has listened. Time in which its process stood still doesn't count.
+        self.age_ms = 0.0
+        # By member: `age_ms` at its last report, or when it became known.
+        self._heard_ms: dict[NodeId, float] = {}
+        # The last report of each node that answers.
+        self.reports: dict[NodeId, Report] = {}
+        # The arguments of the last plan, and its moves. They seldom change, and a large plan takes milliseconds.
+        self.last_plan: tuple[object, list[Move]] = (None, [])
+
+    def tick(self, now_ms: float, members: Collection[NodeId]) -> None:
+        """Let time pass, and forget the reports of nodes that are silent or no members."""
+        self.age_ms += min(now_ms - self._now_ms, self.period_ms)
+        self._now_ms = now_ms
+        self._heard_ms = {node: self._heard_ms.get(node, self.age_ms) for node in members}
+        for node in list(self.reports):
+            if node not in members or self.silent_ms(node) >= ANSWER_PERIODS * self.period_ms:
+                del self.reports[node]
+
+    def add(self, node: NodeId, report: Report) -> None:
+        """Note the report of a member."""
+        self.reports[node], self._heard_ms[node] = report, self.age_ms
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all members have reported, or had the time to."""
+        return self.age_ms >= ANSWER_PERIODS * self.period_ms or self._heard_ms.keys() <= self.reports.keys()
+
+    def silent_ms(self, node: NodeId) -> float:
+        """Return for how long `node` has sent no report."""
+        return self.age_ms - self._heard_ms.get(node, 0.0)
+
+    def has_room(self, node: NodeId) -> bool:
+        """Whether `node` answers, and its disk isn't full."""
+        return node in self.reports and not self.reports[node].is_full
+
+    def replica(self, node: NodeId | None, shard: GroupId) -> ReplicaReport | None:
+        """Return what `node` says of its replica of `shard`; None if it has none or doesn't answer."""
+        report = self.reports.get(node or "")
+        return report.replicas.get(shard) if report else None
+
+    def size_bytes(self, node: NodeId | None, shard: GroupId) -> int:
+        """Return the size of the replica of `shard` on `node`; 0 if it isn't known."""
+        replica = self.replica(node, shard)
+        return replica.size_bytes if replica else 0
+
+    def leader(self, placement: Placement) -> NodeId | None:
+        """Return the node that says that it leads the shard, in the latest term."""
+        claims = [
+            (replica.led_term, node)
+            for node in placement.holders
+            if (replica := self.replica(node, placement.shard.id)) and replica.led_term
+        ]
+        return max(claims)[1] if claims else None
+
+    def copies(self, placement: Placement) -> tuple[NodeId, ...]:
+        """Return the settled voters that answer and hold the shard."""
+        return tuple(node for node in placement.settled_voters if self.replica(node, placement.shard.id))
+
+    def arrival_obstacle(self, node: NodeId, placement: Placement, catalog: Catalog) -> str:
+        """Return why the shard can't be placed on `node` now; "" if it can.
+
+        A node that still has to see that the shard left it would free the replica after it counts again.
+        """
+        report, shard = self.reports.get(node), placement.shard.id
+        if report is None:
+            return f"{node} doesn't answer"
+        if node in placement.holders:
+            return ""
+        if report.is_full:
+            return f"the disk of {node} is full"
+        if (report.incarnation, report.revision) != (catalog.nodes[node].incarnation, catalog.revision):
+            return f"{node} doesn't have the newest catalog yet"
+        if node in placement.wiped or shard in report.replicas or shard in report.freeing:
+            return f"the earlier replica of shard {shard} on {node} isn't freed yet"
+        return ""

@@ -1,0 +1,144 @@
+"""Operators' requests about shards and nodes, as pure functions: the catalog after each, or why it is refused."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol.admin import AdminRequest, Jointly
+from aegis_replication._core.protocol.management import (
+    ManagementRequest,
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetPolicy,
+    SplitShard,
+)
+from aegis_replication._core.sharding.decisions import move_obstacle
+from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.splits import order_split
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
+from aegis_replication.shard.catalog import SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Catalog, CatalogNode, Placement
+from aegis_replication.shard.planning import HOLDING, Move, crowding
+
+_REPLACE_AFTER_MS_MIN: Final = 1000
+
+
+def carry_out(request: ManagementRequest, catalog: Catalog, survey: Survey) -> Catalog:
+    """Return the catalog after a request. Raises InvalidArgument, ChangeRefused or ChangePending."""
+    if isinstance(request, SetNodeState):
+        return _set_node_state(request, catalog)
+    if isinstance(request, MoveReplica):
+        return _move_replica(request, catalog, survey)
+    if isinstance(request, SplitShard):
+        return order_split(request, _placement(request.shard, catalog), catalog, survey)
+    if isinstance(request, Rebalance):
+        return replace(catalog, is_rebalancing=True)
+    if isinstance(request, SetPolicy):
+        return _set_policy(request, catalog)
+    return catalog
+
+
+def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
+    """Return what the catalog holds of `node`. Raises UnknownMember."""
+    members = {name: row for name, row in catalog.nodes.items() if not row.is_removed}
+    if node not in members:
+        raise UnknownMember(f"{node} is not a node of this cluster: name one of {', '.join(sorted(members))}")
+    return members[node]
+
+
+def _placement(shard: GroupId, catalog: Catalog) -> Placement:
+    """Return the placement of `shard`. Raises InvalidArgument if there is no such shard."""
+    if shard not in catalog.placements:
+        first, last = min(catalog.placements), max(catalog.placements)
+        known = f"{first} to {last}" if first < last else f"only shard {first}"
+        raise InvalidArgument(f"there is no shard {shard}: this cluster has {known} (aegis shard map)")
+    return catalog.placements[shard]
+
+
+def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
+    """Drain or decommission a node, or call that off."""
+    node, factor = request.node, catalog.sharding.replication_factor
+    nodes = catalog.nodes | {node: replace(_member(node, catalog), wanted=request.state)}
+    if request.state == "leaving":
+        left = sorted(name for name, row in nodes.items() if row.state in HOLDING)
+        if len(left) < factor:
+            raise ChangeRefused(
+                f"replication_factor = {factor} needs as many nodes, and without {node} there would be {len(left)} "
+                f"({', '.join(left) or 'none'}): add {factor - len(left)} more first (aegis node start --join)"
+            )
+    elif request.state == "draining":
+        for shard in catalog.shards:
+            if node in shard.voters and all(nodes[voter].state != "up" for voter in shard.voters):
+                raise ChangeRefused(
+                    f"{node} is the last node that can lead shard {shard.id} (on {', '.join(shard.voters)}): bring "
+                    f"another of them back first, or move the shard (aegis shard move {shard.id})"
+                )
+    return replace(catalog, nodes=nodes)
+
+
+def _move_replica(request: MoveReplica, catalog: Catalog, survey: Survey) -> Catalog:
+    """Begin to move one replica."""
+    shard, source, target = request.shard, request.source, request.target
+    placement = _placement(shard, catalog)
+    _member(source, catalog)
+    state, before = _member(target, catalog).state, placement.shard.voters
+    if target in before and source not in before:
+        return catalog  # the request has come before
+    if target in before or source not in before:
+        raise ChangeRefused(f"shard {shard} is on {', '.join(before)}: move it from one of them to another node")
+    if state not in HOLDING:
+        raise ChangeRefused(f"{target} is {state} and takes no replicas: name another node")
+    move = Move(shard, tuple(target if node == source else node for node in before), "an operator asked for it")
+    sites = {node: row.site for node, row in catalog.nodes.items()}
+    if crowding(move.voters, sites) > crowding(before, sites):
+        raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: name another node")
+    if obstacle := move_obstacle(move, catalog, survey):
+        raise ChangePending(f"shard {shard} can't move now: {obstacle}; ask again later")
+    return replace(catalog, placements=catalog.placements | {shard: placement.moved_to(move.voters, move.why)})
+
+
+def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
+    """Change the settings that a running cluster can change."""
+    sharding = catalog.sharding
+    if request.auto_rebalance is not None:
+        sharding = replace(sharding, auto_rebalance=request.auto_rebalance)
+    if request.replace_after_ms is not None:
+        if request.replace_after_ms < _REPLACE_AFTER_MS_MIN:
+            raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give a second or more")
+        sharding = replace(sharding, replace_after_ms=request.replace_after_ms)
+    if request.split_bytes is not None:
+        if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
+            raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
+        sharding = replace(sharding, split_bytes=request.split_bytes)
+    return replace(catalog, sharding=sharding)
+
+
+def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
+    """Return the nodes whose replicas a request gives up: it removes them, or gives a learner another directory."""
+    change = request.change if isinstance(request, Jointly) else request
+    if isinstance(change, Remove):
+        return [change.node]
+    if not isinstance(change, AddLearner | Replace):
+        return []
+    removed, added = ([change.old], change.new) if isinstance(change, Replace) else ([], change.node)
+    is_wiped = added in members.learners and change.incarnation not in (0, members.incarnations.get(added))
+    return [*removed, added] if is_wiped else removed
+
+
+def check_removal(node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: Survey, *, is_down: bool) -> None:
+    """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
+    left = staying.intersection(survey.reports)
+    for shard in catalog.held_by(node):
+        placement = catalog.placements[shard]
+        if is_down and node not in placement.settled_voters and survey.leader(placement) in left:
+            continue  # the target of a move, and the shard is led without it
+        for voters in (placement.settled_voters, placement.shard.voters):
+            if node in voters and 2 * len(left.intersection(voters).difference(placement.wiped)) <= len(voters):
+                raise WouldLoseQuorum(
+                    f"shard {shard} (on {', '.join(voters)}) would have no majority without {node}: start the nodes "
+                    "that are down on their former directories, wait for the repair of an earlier removal, or move "
+                    f"the replicas away first (aegis node decommission {node})"
+                )

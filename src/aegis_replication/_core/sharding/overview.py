@@ -1,0 +1,124 @@
+"""What operators are shown of a sharded cluster, made from the catalog and the nodes' reports."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
+from aegis_replication._core.sharding import splits
+from aegis_replication._core.sharding.decisions import MOVES_AT_ONCE, is_half_silent, plan_moves
+from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement
+from aegis_replication.shard.planning import HOLDING, Move
+from aegis_replication.shard.reports import ReplicaReport
+
+_MOVE_PERIODS: Final = 2
+"""About how many periods the changes of members of one move take, beside the copying."""
+
+
+def describe(catalog: Catalog, survey: Survey, bytes_per_second: int) -> ShardOverview:
+    """Return the overview. `bytes_per_second` is how fast replicas are expected to be copied."""
+    shards = {shard: _shard_row(placement, survey) for shard, placement in sorted(catalog.placements.items())}
+    unsettled = [catalog.placements[shard] for shard in shards if not catalog.placements[shard].is_settled]
+    moving = [_move_row(placement, shards[placement.shard.id], survey) for placement in unsettled]
+    planned = plan_moves(catalog, survey)
+    left_bytes = [row.size_bytes - row.copied_bytes for row in moving]
+    left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
+    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_PERIODS * survey.period_ms / 1000.0
+    rows = tuple(shards.values())
+    return ShardOverview(
+        revision=catalog.revision,
+        sharding=catalog.sharding,
+        shards=rows,
+        nodes=tuple(_node_row(node, catalog, rows, survey) for node in sorted(catalog.nodes)),
+        under_replicated=tuple(row.id for row in rows if len(row.copies) < catalog.sharding.replication_factor),
+        moving=tuple(moving),
+        planned=tuple(planned),
+        remaining_s=round(changes_s + sum(left_bytes) / bytes_per_second, 1),
+        moves=catalog.moves,
+        moved_bytes=catalog.moved_bytes,
+        notes=tuple(_notes(catalog, survey)),
+        splitting=tuple(sorted(splits.splitting(catalog, survey))),
+        splits=catalog.splits,
+    )
+
+
+def _copying(moves: Sequence[Move], catalog: Catalog) -> Iterator[Move]:
+    """Yield the moves that copy a replica."""
+    voters = {shard.id: shard.voters for shard in catalog.shards}
+    for move in moves:
+        if set(move.voters) - set(voters[move.shard]):
+            yield move
+        voters[move.shard] = move.voters
+
+
+def _shard_row(placement: Placement, survey: Survey) -> ShardRow:
+    """Return the row of one shard, with the figures of its leader, or else of any copy."""
+    shard, leader, copies = placement.shard, survey.leader(placement), survey.copies(placement)
+    told = survey.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
+    return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
+
+
+def _move_row(placement: Placement, row: ShardRow, survey: Survey) -> MoveRow:
+    """Return the row of a move that is under way."""
+    sources = tuple(node for node in placement.settled_voters if node not in row.voters)
+    targets = tuple(node for node in row.voters if node not in placement.settled_voters)
+    copied_bytes = min([row.size_bytes, *(survey.size_bytes(node, row.id) for node in targets)])
+    return MoveRow(row.id, sources, targets, placement.why, copied_bytes, row.size_bytes)
+
+
+def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], survey: Survey) -> NodeRow:
+    """Return the row of one node."""
+    row, report, held = catalog.nodes[node], survey.reports.get(node), catalog.held_by(node)
+    return NodeRow(
+        node=node,
+        state=row.state,
+        is_answering=report is not None,
+        silent_ms=round(survey.silent_ms(node), 1),
+        host=row.site.host,
+        zone=row.site.zone,
+        replicas=len(held),
+        leaders=sum(shard.leader == node for shard in shards),
+        size_bytes=sum(survey.size_bytes(node, shard) for shard in held),
+        freeing=len({*report.replicas, *report.freeing} - set(held)) if report else 0,
+    )
+
+
+def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
+    """Yield what the manager waits for, and what it can't reach with these nodes."""
+    factor = catalog.sharding.replication_factor
+    holding = {node: row for node, row in sorted(catalog.nodes.items()) if row.state in HOLDING}
+    silent = [node for node in holding if node not in survey.reports]
+    yield from _majority_notes(catalog, survey)
+    for node, report in sorted(survey.reports.items()):
+        if report.is_full:
+            yield f"the disk of {node} is full, so no replica moves there: make room, or decommission the node"
+    if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, survey)):
+        yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
+    if is_half_silent(catalog, survey):
+        yield "half of the nodes or more are silent, so none is replaced: start them, or decommission them"
+    else:
+        for node in silent:
+            left_s = max(catalog.sharding.replace_after_ms - survey.silent_ms(node), 0.0) / 1000.0
+            yield f"{node} is silent, and counts as lost in {left_s:.0f} s; nothing is balanced until then"
+    if len(holding) < factor:
+        yield f"replication_factor = {factor} needs as many nodes, {len(holding)} can hold replicas: add a node"
+    elif (hosts := len({row.site.host or node for node, row in holding.items()})) < factor:
+        yield (
+            f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and are lost "
+            "together: add nodes on other hosts"
+        )
+
+
+def _majority_notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
+    """Yield a note if shards wait for silent nodes, which no repair can replace."""
+    awaited = []
+    for placement in catalog.placements.values():
+        silent = [node for node in placement.settled_voters if node not in survey.reports]
+        if 2 * len(silent) >= len(placement.settled_voters) and survey.leader(placement) is None:
+            awaited.append(silent)
+    if awaited:
+        yield (
+            f"{len(awaited)} of {len(catalog.placements)} shards have no majority, and can't be repaired or moved: "
+            f"start {', '.join(sorted(set().union(*awaited)))}"
+        )

@@ -1,0 +1,94 @@
+"""What the leader of a shard does to reach the shard's placement: one change of members after the other.
+
+It remembers nothing. After a crash the next leader compares its log with the catalog again.
+"""
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from aegis_replication._core.consensus.changes import AddLearner, MemberChange, Remove, Replace
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication.errors import ChangePending, ChangeRefused
+from aegis_replication.log import Kind
+from aegis_replication.shard.catalog import Catalog, Placement
+
+
+def steer(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
+    """If this replica leads, begin the next change towards its placement and the cluster's lease time."""
+    placement, configuration = catalog.placements[raft.group], raft.configuration
+    if not _may_change(raft) or is_outdated(placement, configuration):
+        return
+    try:
+        if configuration.placement != placement.version:
+            raft.propose(Kind.CONFIGURATION, replace(configuration, placement=placement.version).encode())
+        elif (change := _next_change(configuration, placement, catalog)) is not None:
+            raft.propose_change(change)
+        else:
+            raft.set_lease(lease_ms)
+    except (ChangePending, ChangeRefused):
+        pass  # a member is silent or lags; the next period tries again
+
+
+def is_outdated(placement: Placement, configuration: Configuration) -> bool:
+    """Whether the shard's log knows a later placement. Steering by this one could add a replica that is being freed."""
+    return placement.version < configuration.placement
+
+
+def _may_change(raft: Raft) -> bool:
+    """Whether this replica leads, and has committed its configuration and an entry of its own term."""
+    role = raft.current_role
+    return isinstance(role, Leader) and role.handover is None and not role.membership.change_refusal()
+
+
+def _next_change(configuration: Configuration, placement: Placement, catalog: Catalog) -> MemberChange | None:
+    """Return the next change of members; None if there is none, or a learner has to catch up first."""
+    wanted = placement.shard.voters
+    for learner in configuration.learners:
+        if learner not in wanted or configuration.promotions.get(learner) in wanted:
+            return Remove(learner)  # of a move that was called off
+    if configuration.learners:
+        return None
+    surplus = [node for node in configuration.voters if node not in wanted]
+    surplus.sort(key=lambda node: node in placement.holders and catalog.nodes[node].state != "lost")  # the dead first
+    for node in wanted:
+        if node not in configuration.voters:
+            incarnation = catalog.nodes[node].incarnation
+            if surplus:
+                return Replace(surplus[0], node, incarnation=incarnation)
+            return AddLearner(node, incarnation=incarnation, promote=True)
+    return Remove(surplus[0]) if surplus else None
+
+
+def has_settled(raft: Raft, placement: Placement) -> bool:
+    """Whether this replica leads, and has committed that the wanted voters are the only members."""
+    configuration = raft.configuration
+    return (
+        _may_change(raft)
+        and configuration.placement == placement.version
+        and not configuration.learners
+        and set(configuration.voters) == set(placement.shard.voters)
+    )
+
+
+def hand_to_wanted_leader(raft: Raft, catalog: Catalog) -> bool:
+    """Begin to hand over to the node that should lead, if that has caught up. Returns whether it began.
+
+    A node that is drained or leaves takes any voter that is up, and waits for no move.
+    """
+    role, placement = raft.current_role, catalog.placements[raft.group]
+    if not isinstance(role, Leader) or not _may_change(raft):
+        return False
+    voters = placement.shard.voters
+    targets = [node for node in voters if catalog.nodes[node].state == "up"] or [*voters[:1]]
+    if catalog.nodes[raft.node].state == "up":
+        targets = targets[:1] if has_settled(raft, placement) else []
+    for target in targets:
+        progress = role.replication.progress.get(target)
+        if progress is not None and progress.has_caught_up:
+            with suppress(ChangeRefused):
+                raft.transfer(target)
+                return True
+    return False

@@ -1,0 +1,227 @@
+"""The replica of a shard. No request has an effect or an answer in another generation than the one that it names."""
+
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.messages import InstallSnapshot, Message
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot
+from aegis_replication._core.replica.events import ChunkStored, Requested, SnapshotSaved
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding import admission, reconciliation
+from aegis_replication._core.sharding.saved_catalog import SavedCatalog
+from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff, shard_state_of
+from aegis_replication._core.sharding.specs import first_snapshot
+from aegis_replication._core.sharding.splitter import Splitter
+from aegis_replication._core.transactions.commands import Prepare, Settling, Vote
+from aegis_replication.log import NOTHING, EntryId
+from aegis_replication.shard.catalog import Placement
+from aegis_replication.shard.reports import ReplicaReport
+from aegis_replication.state_machine.commands import encode_command
+
+_SPLITS: Final = "the shard is splitting: send again"
+
+
+class ShardReplica(Replica):
+    """A Replica whose keys are a range of tokens. It may split, and may begin with keys that another one split off."""
+
+    __slots__ = (
+        "_generation",
+        "_inherited",
+        "_is_new",
+        "_released_at",
+        "_saved",
+        "_split_off",
+        "_splitter",
+        "has_split",
+        "state",
+    )
+
+    def __init__(self, saved: SavedCatalog, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._saved = saved
+        self.state = shard_state_of(self.machine)
+        # The generation that all waiting requests name, and what was split off when the state was last looked at.
+        self._generation, self._split_off = self.state.generation, self.state.split_off
+        self._splitter: Splitter | None = None  # while this replica leads
+        # The keys that the host is writing as this shard's first snapshot, and whether they are being loaded.
+        self._inherited: SplitOff | None = None
+        self._is_new = False
+        self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
+        self.has_split = False  # since the engine looked last
+
+    @property
+    def _placement(self) -> Placement:
+        """The shard's placement in the catalog that this node acts on."""
+        return self._saved.catalog.placements[self.group]
+
+    @property
+    def may_steer(self) -> bool:
+        """Whether this replica leads, and no split is under way: the members at a split found the new shard."""
+        is_known = self._splitter is not None and self._splitter.term == self.raft.term
+        return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
+
+    def report(self) -> ReplicaReport:
+        """Return what the catalog's leader is told of this replica."""
+        raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
+        has_settled = reconciliation.has_settled(raft, self._placement)
+        return ReplicaReport(
+            keys=len(self.state),
+            size_bytes=self.size_bytes,
+            led_term=raft.term if raft.is_leader else 0,
+            settled_version=self._placement.version if has_settled else 0,
+            committed=EntryId(raft.term, raft.log.committed) if has_settled else NOTHING,
+            generation=self.state.generation,
+            split_at=split_off.at if split_off else None,
+            is_oversized=splitter is not None and splitter.is_oversized(self._saved.catalog),
+            failed_order=splitter.failed_order if splitter else 0,
+        )
+
+    # --- requests ---
+
+    def on_routed(self, event: Requested, effects: Effects) -> None:
+        """Take a request whose body begins with the generation in its client's map. Raises InvalidArgument."""
+        caller, shard = (event.connection, event.number), self._placement.shard
+        generation = int.from_bytes(event.body[: wire.GENERATION.size], "little")
+        body = event.body[wire.GENERATION.size :]
+        newest = max(self._generation, shard.generation)  # the state or the catalog may lag
+        if generation == self._generation == newest:
+            self.on_request(Requested(*caller, event.kind, event.group, body), effects)
+        elif not 0 < generation < newest:
+            effects.replies.append(reply_with(caller, wire.MOVED, [shard]))
+        elif event.kind != wire.COMMAND:
+            effects.replies.append(reply_with(caller, *WAS_SPLIT))
+        else:
+            self._take_outdated(body, caller, effects)
+
+    def _take_outdated(self, command: bytes, caller: Caller, effects: Effects) -> None:
+        """Have the log answer a command of an earlier generation: an earlier attempt may have been carried out."""
+        if not self.raft.is_leader:
+            effects.replies.append(self.not_leader(caller))
+            return
+        session, sequence, floor, body = self.machine.check(command)
+        if body is not None and not isinstance(body, Settling):  # these name no keys
+            command = encode_command(session, sequence, floor, Outdated())
+        if self.full:
+            effects.replies.append(self._no_room(caller))
+        elif reason := self.intake.add(command, caller, self.applied):
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
+
+    def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
+        """Queue or answer a command that can't go into the next entry. Raises InvalidCommand if it is misdirected."""
+        catalog, asked = self._saved.catalog, checked[3]
+        shard = catalog.placements[self.group].shard
+        if self._split_off is not None:  # the catalog may not know that yet
+            shard = msgspec.structs.replace(shard, end=self._split_off.at)
+        if why := admission.obstacle(checked, shard, catalog):
+            replies.append(reply_with(caller, wire.REFUSED, why))
+        elif type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
+            return False
+        elif self._splitter is None or not self._splitter.is_draining:
+            return super()._hold_back(checked, body, caller, replies)
+        elif asked.may_wait:
+            replies.append(reply_with(caller, wire.REFUSED, _SPLITS))
+        else:  # its transaction may hold a lock in a higher shard, for which a prepared one waits
+            reply_results([caller], [Vote("locked")], replies)
+        return True
+
+    # --- one turn ---
+
+    def collect(self, effects: Effects) -> bool:
+        """Do what every replica does in a turn, and then the next step of a split."""
+        self._note_split(effects)
+        self._note_leadership()
+        has_more = super().collect(effects)
+        self._note_leadership()
+        if self._is_new and not self.loading:
+            self._is_new, voters = False, (*self._placement.shard.voters, self.node)
+            self.raft.stand_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
+        commands = self.commands
+        if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
+            return has_more
+        return self._splitter.advance(self._saved.catalog) or has_more
+
+    def _note_leadership(self) -> None:
+        """Let a new leader propose no command before it has applied its log, which may hold a split."""
+        if not self.raft.is_leader:
+            self._splitter = None
+        elif self._splitter is None or self._splitter.term != self.raft.term:
+            self._splitter = Splitter(self, self.state)
+            self.commands.held_until = self.raft.log.last_index
+
+    def _advance_machine(self, effects: Effects) -> None:
+        """Change the state, and look for a split before any request is served."""
+        super()._advance_machine(effects)
+        self._note_split(effects)
+        if self._released_at and not self.snapshots.is_saving and not self.commands.unapplied:
+            self._drop_released(effects)
+
+    def _drop_released(self, effects: Effects) -> None:
+        """Take a snapshot, so that the released keys leave the disk; none if the newest one lacks them already."""
+        newest = self.snapshots.newest
+        if newest is None or newest.index < self._released_at:
+            self.snapshot_flow.save(effects)
+        self._released_at = 0
+
+    def _note_split(self, effects: Effects) -> None:
+        """After a split, send all waiting requests back. After a release, note its entry."""
+        state = self.state
+        if state.generation != self._generation:
+            self._generation, self._splitter, self.has_split = state.generation, None, True
+            self._send_back_commands(effects)
+            self._send_back_reads(effects)
+        if state.split_off is None and self._split_off is not None:
+            self._released_at = self.applied
+        self._split_off = state.split_off
+
+    def _send_back_commands(self, effects: Effects) -> None:
+        """Refuse the commands that are in no entry yet, and all requests that wait for locks."""
+        self.commands.refuse_waiting(_send_again, effects)
+        if self.waits is not None:
+            effects.replies.extend(_send_again(waiter.caller) for waiter in self.waits.take_all())
+
+    def _send_back_reads(self, effects: Effects) -> None:
+        """Refuse the reads that wait, and those whose answers still depend on a lease: they could be served again."""
+        leased = [caller for each in effects.leased if each.group == self.group for caller, _ in each.queries]
+        effects.leased = [each for each in effects.leased if each.group != self.group]
+        effects.replies.extend(map(_send_again, [*leased, *self.reads.drop_all()]))
+
+    # --- the beginning of a shard that is split off ---
+
+    def inherit(self, split_off: SplitOff | None, effects: Effects) -> None:
+        """Have keys that the parent split off saved as the first snapshot, if they are this empty replica's."""
+        is_empty = not self.raft.log.last_index and self.raft.leader is None
+        if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
+            self._inherited = split_off
+            meta = self.snapshots.saving = first_snapshot(self._placement, split_off)
+            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, split_off.first_snapshot(), is_urgent=True))
+
+    def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
+        """Pass a peer's message on. No snapshot is taken from a leader while the first one is being written."""
+        if self._inherited is None or not isinstance(message, InstallSnapshot):
+            super().on_message(source, message, effects)
+
+    def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
+        """Use a snapshot that is on disk now. The first one is loaded as if a leader had sent it."""
+        if self._inherited is None:
+            super().on_snapshot_saved(event, effects)
+            return
+        pieces = self._inherited.first_snapshot()
+        self._inherited = self.snapshots.saving = None
+        self._is_new = True
+        source, meta, size_bytes = self.raft.leader or self.node, event.meta, event.size_bytes
+        stored = ChunkStored(self.group, source, meta.id, size_bytes, True, meta, pieces, size_bytes)
+        self.snapshot_flow.on_chunk_stored(stored, effects)
+
+    def on_snapshot_failed(self, effects: Effects) -> None:
+        """Note that the host could not write a snapshot. The first one is tried again in the next period."""
+        self._inherited = None
+        super().on_snapshot_failed(effects)
+
+
+def _send_again(caller: Caller) -> Reply:
+    """Reply that a request met a split, and had no effect."""
+    return reply_with(caller, wire.DROPPED, _SPLITS)

@@ -1,0 +1,80 @@
+"""Requests to a node of a sharded cluster: each is checked against the shard map before a replica gets it."""
+
+from typing import Final
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, decode_admin
+from aegis_replication._core.protocol.management import Routes, decode_management
+from aegis_replication._core.protocol.replies import reply_invalid, reply_refused, reply_results, reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import Requested
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.manager import Manager
+from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.shard.catalog import Catalog
+from aegis_replication.shard.map import ShardMap
+
+_GROUP_KINDS: Final = wire.routed_to("group")
+
+
+class ShardRequests:
+    """Answers requests for routes, and passes others on to the manager or to a replica."""
+
+    __slots__ = ("_home", "_manager", "_map", "_revision")
+
+    def __init__(self, home: Replica, manager: Manager) -> None:
+        self._home, self._manager = home, manager
+        self._map: ShardMap | None = None
+        self._revision = 0
+
+    def set_catalog(self, catalog: Catalog) -> None:
+        """Route by this catalog from now on."""
+        self._map, self._revision = ShardMap(catalog.sharding.strategy, catalog.shards), catalog.revision
+
+    def on_cluster_request(self, event: Requested, effects: Effects) -> None:
+        """Take a request that is about the cluster, not about one shard."""
+        caller, home = (event.connection, event.number), self._home
+        try:
+            if event.kind == wire.ROUTES:
+                self._answer_routes(event, effects)
+            elif event.kind == wire.BACKUP:
+                raise InvalidArgument("BACKUP is for a cluster without shards: send SHARD_BACKUP")
+            elif event.kind == wire.MANAGE:
+                self._manager.on_request(decode_management(event.body), caller, effects)
+            else:
+                if event.kind == wire.ADMIN and home.raft.is_leader:
+                    self._manager.check_member_change(decode_admin(event.body))
+                home.on_request(event, effects)
+        except InvalidArgument as error:
+            effects.replies.append(reply_invalid(caller, error))
+        except (ChangePending, ChangeRefused) as error:
+            effects.replies.append(reply_refused(caller, error))
+
+    def _answer_routes(self, event: Requested, effects: Effects) -> None:
+        """Answer with the shard map and the addresses of the nodes."""
+        caller, home = (event.connection, event.number), self._home
+        if self._map is None:
+            what = f"node {home.node} knows no shards yet: ask again, or another node"
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
+            return
+        own = home.raft.introductions[home.node].client_address
+        addresses = home.addresses | ({home.node: own} if own else {})
+        routes = Routes(self._revision, self._map.strategy, list(self._map), addresses)
+        reply_results([caller], [routes], effects.replies)
+
+    def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:
+        """Give a request to `replica`. If there is none, answer MOVED."""
+        caller, body = (event.connection, event.number), event.body
+        shard = None if self._map is None else self._map.get(event.group)
+        try:
+            if shard is None or not isinstance(replica, ShardReplica):
+                effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
+            elif event.kind in _GROUP_KINDS:
+                if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):
+                    raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")
+                replica.on_request(event, effects)
+            else:
+                replica.on_routed(event, effects)
+        except InvalidArgument as error:
+            effects.replies.append(reply_invalid(caller, error))

@@ -1,0 +1,141 @@
+"""The leaders of shards settle the transactions that their clients have left unsettled."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import inf
+from random import Random
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import Requested
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.saved_catalog import SavedCatalog
+from aegis_replication._core.transactions import resolution
+from aegis_replication._core.transactions.commands import PATIENCE_MS, Settling
+from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication.errors import UNDECODABLE
+from aegis_replication.shard.reports import Settle
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+
+CHECK_MS: Final = 100.0
+"""The time between two looks at a node's unsettled transactions. What is overdue is sent anew at each look."""
+
+GRACE_MS: Final = 500.0
+"""How much longer than its patience a transaction is left to its client while nobody waits for it."""
+
+PENDING_MAX: Final = 1_024
+"""How many settling commands may be under way in a node's logs. Further ones are dropped, and come again."""
+
+_CONNECTION: Final = -(2**62)
+"""Stands for the settler where a request names the connection of its client."""
+
+_SETTLING: Final = msgspec.msgpack.Decoder(Settling)
+
+
+class Settler:
+    """Begins to settle what is overdue in the shards that one node leads, and passes each next step on.
+
+    Steps travel between nodes as Settle messages, which are never answered. `touch` returns the node's replica of a
+    shard, if it has one, and has the engine collect from it.
+    """
+
+    __slots__ = ("_home", "_number", "_random", "_replicas", "_saved", "_touch", "due_ms", "pending")
+
+    def __init__(
+        self,
+        home: Replica,
+        replicas: Mapping[GroupId, Replica],
+        touch: Callable[[GroupId], Replica | None],
+        saved: SavedCatalog,
+        random: Random,
+    ) -> None:
+        self._home, self._replicas, self._touch, self._saved, self._random = home, replicas, touch, saved, random
+        self.due_ms = inf  # of the next look; infinite while nothing is unsettled
+        # The commands that this node's replicas have yet to answer, by request number.
+        self.pending: dict[int, tuple[GroupId, Settling]] = {}
+        self._number = 0
+
+    def watch(self, replicas: Iterable[Replica], now_ms: float) -> None:
+        """Plan the next look if any of `replicas` holds an unsettled transaction."""
+        if self.due_ms == inf:
+            for replica in replicas:
+                if (waits := replica.waits) and (waits.intents.prepared or waits.intents.records):
+                    self.due_ms = now_ms + CHECK_MS
+                    waits.note_ages(now_ms)
+
+    def look(self, now_ms: float, effects: Effects) -> None:
+        """Note the ages of all unsettled transactions, and send the first step for those that are overdue."""
+        steps: list[resolution.Step] = []
+        self.due_ms = inf
+        for shard, replica in self._replicas.items():
+            if (waits := replica.waits) is None or not (waits.intents.prepared or waits.intents.records):
+                continue
+            self.due_ms = now_ms + CHECK_MS
+            waits.note_ages(now_ms)
+            if waits.waiters:
+                self._touch(shard)
+            if replica.raft.is_leader:
+                steps += _overdue(shard, waits)
+        self._send(steps, effects)
+
+    def on_message(self, shard: GroupId, message: Settle, effects: Effects) -> None:
+        """Propose a settling command if this node leads `shard`; else pass it on while it has hops left."""
+        replica = self._touch(shard)
+        if replica is not None and replica.raft.is_leader:
+            self._propose(replica, message.command, effects)
+        elif message.hops > 0 and (target := self._next_hop(shard, replica)):
+            effects.messages.append((target, shard, Settle(message.command, message.hops - 1)))
+
+    def take_replies(self, effects: Effects) -> None:
+        """Take the replies to settling commands out of `effects`, and send the steps that follow from them."""
+        while packets := [packet for connection, packet in effects.replies if connection == _CONNECTION]:
+            effects.replies[:] = [reply for reply in effects.replies if reply[0] != _CONNECTION]
+            steps: list[resolution.Step] = []
+            for packet in packets:
+                number, status, body = wire.decode_reply(packet[wire.LENGTH.size :])
+                shard, command = self.pending.pop(number)
+                if status == wire.OK:
+                    steps += resolution.steps_after(shard, command, msgspec.msgpack.decode(body))
+            self._send(steps, effects)
+
+    def _send(self, steps: list[resolution.Step], effects: Effects) -> None:
+        """Send steps towards the leaders of their shards."""
+        for shard, command in resolution.commands_for(steps):
+            self.on_message(shard, Settle(msgspec.msgpack.encode(command)), effects)
+
+    def _next_hop(self, shard: GroupId, replica: Replica | None) -> NodeId | None:
+        """Return a node that leads `shard`, or else one that holds it, a connected one if any is known; or None."""
+        connected = self._home.raft.introductions.keys() - {self._home.node}
+        if replica is not None and replica.raft.leader in connected:
+            return replica.raft.leader
+        placement = self._saved.catalog.placements.get(shard)
+        holders = [node for node in placement.holders if node != self._home.node] if placement else []
+        return self._random.choice([node for node in holders if node in connected] or holders) if holders else None
+
+    def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
+        """Give a settling command to a replica that leads, unless the same one is under way there."""
+        try:
+            command = _SETTLING.decode(encoded)
+        except UNDECODABLE:
+            return
+        if len(self.pending) < PENDING_MAX and (replica.group, command) not in self.pending.values():
+            self._number += 1
+            self.pending[self._number] = (replica.group, command)
+            body = encode_command(NO_SESSION, 0, 0, command)
+            replica.on_request(Requested(_CONNECTION, self._number, wire.COMMAND, replica.group, body), effects)
+
+
+def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:
+    """Yield the first step for each transaction of a shard whose client has had its time."""
+    awaited = {waiter.holder for waiter in waits.waiters}
+    for transaction, intent in waits.intents.prepared.items():
+        grace_ms = 0.0 if transaction in awaited else GRACE_MS
+        if waits.age_ms(transaction) >= intent.prepare.patience_ms + grace_ms:
+            yield resolution.ask_anchor(transaction, shard)
+    for transaction, record in waits.intents.records.items():
+        if waits.age_ms(transaction) < PATIENCE_MS + GRACE_MS:
+            break  # the others are younger
+        yield from (resolution.tell(transaction, other, is_committed=True) for other in record.untold)

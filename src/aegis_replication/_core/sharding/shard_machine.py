@@ -1,0 +1,231 @@
+"""The machine of a shard that can split, and the commands that only a shard's leader makes for that.
+
+The keys that are split off stay in the replicated state until the new shard has them on a majority of its disks.
+Sessions and the records of commits aren't handed on: the shard that got a write always knows what became of it.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.ids import SessionId
+from aegis_replication._core.transactions.commands import Vote
+from aegis_replication._core.transactions.participant import Participant
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
+from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
+from aegis_replication.state_machine.commands import DeleteRange
+from aegis_replication.state_machine.key_value import FORMAT_VERSION
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.sessions import head_without_sessions
+from aegis_replication.state_machine.store import OrderedStore
+
+WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
+
+_FORMAT_WITH_GENERATION: Final = 3
+_FORMAT_WITH_INHERITANCE: Final = 4
+_PIECE_BYTES: Final = 128 * 1024
+"""The size of the pieces that are split off. It decides states: never change it."""
+
+_RUNS: Final = 1_024
+"""A large state is weighed in at least so many runs of keys."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
+_INHERITANCE: Final = msgspec.msgpack.Decoder(tuple[bytes, int, bool])  # at, entry_format, needs_lift
+
+
+class Split(Message, frozen=True, tag=13):
+    """Split off the keys from the token `at` on, unless a transaction is prepared. Result: whether it was done."""
+
+    strategy: Strategy
+    at: bytes
+
+    result = bool
+
+    def footprint(self) -> Footprint:
+        """Return all keys, as written: with hashed tokens, any key may move."""
+        return Footprint(cleared=((b"", None),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+class Release(Message, frozen=True, tag=14):
+    """Forget the keys that were split off. Result: None."""
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the released ones have already left the shard."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+class Outdated(Message, frozen=True, tag=15):
+    """Stands in the log for a command of an earlier generation, so that its session answers if it was carried out."""
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the command has no effect."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise _leader_only(self)
+
+
+def _leader_only(command: Message) -> InvalidCommand:
+    """Return the error for a client that sends one of the commands of a split."""
+    return InvalidCommand(f"only a shard's leader makes a {type(command).__name__}: use `aegis shard split`")
+
+
+class SplitOff(msgspec.Struct, frozen=True):
+    """The keys that a split has taken out of a shard."""
+
+    at: bytes  # the new shard's first token
+    generation: int  # of both shards after the split
+    pieces: tuple[bytes, ...]  # a snapshot of a key-value machine
+    # For the new shard's first configuration, which must be the same on every node.
+    entry_format: int = FORMAT_LOWEST
+    needs_lift: bool = False
+
+    def freeze(self) -> list[bytes]:
+        """Return the pieces with which the parent's snapshot begins."""
+        count = 1 + len(self.pieces)
+        if self.entry_format < FORMAT_COORDINATION:
+            return [_head(self.generation, count), self.at, *self.pieces]
+        inheritance = _encode((self.at, self.entry_format, self.needs_lift))
+        return [_head(self.generation, count, _FORMAT_WITH_INHERITANCE), inheritance, *self.pieces]
+
+    def first_snapshot(self) -> Iterator[bytes]:
+        """Return the pieces of the new shard's first snapshot. They are the same on every node."""
+        return chain([head_without_sessions(KEYS_AND_VALUES), _head(self.generation, 0)], self.pieces)
+
+
+class ShardState(Participant):
+    """A Participant that counts its splits, and keeps what the last one took out until that is released."""
+
+    __slots__ = ("_entry_format", "generation", "split_off")
+
+    def __init__(
+        self,
+        limits: KeyValueLimits | None,
+        close: Callable[[SessionId, int, Vote], None],
+        store: OrderedStore | None = None,
+    ) -> None:
+        super().__init__(limits, close, store)
+        self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
+        self.generation = 1
+        self.split_off: SplitOff | None = None
+        self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
+
+    def begin(self, entry: Entry) -> None:
+        """Note the time and the format of the entry whose commands come next."""
+        super().begin(entry)
+        self._entry_format = entry.format
+
+    def weigh(self) -> Iterator[tuple[bytes, int, int]]:
+        """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
+        start, length = b"", min(max(len(self) // _RUNS, 1), STEP_KEYS)
+        while run := list(islice(self.store.items(start), length)):
+            yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
+            start = run[-1][0] + b"\0"
+
+    def ignore_releases(self) -> None:
+        """Keep what is split off until the next split. Only for replaying a log outside of a running group."""
+        self._handlers[Release] = lambda command: None
+
+    # --- commands ---
+
+    def _split(self, command: Split) -> Steps:
+        """Take the keys from a token on out of the map. Both shards count their versions on from the present one."""
+        if self.intents.prepared:
+            return False
+        revision, count = self._revision, len(self)
+        pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
+        self._revision = revision
+        self.generation += 1
+        head = _encode((self.kind, FORMAT_VERSION, revision, count - len(self)))
+        # In earlier formats, a member may run a release that begins each new shard with the lowest format.
+        inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
+        self.split_off = SplitOff(command.at, self.generation, (head, *pieces), inherited)
+        return True
+
+    def _take_range(self, at: bytes) -> Steps:
+        """Remove the keys from `at` on, and return them as pieces of a snapshot."""
+        pieces = []
+        for lines in self.store.snapshot(_PIECE_BYTES, at):
+            pieces.append(_encode(lines))
+            yield from self._delete_range(DeleteRange(at, None, len(lines)))
+            yield STEP_KEYS
+        return pieces
+
+    def _take_hashed(self, at: bytes) -> Steps:
+        """Remove the keys whose hashed tokens are `at` or higher, and return them as pieces of a snapshot."""
+        pieces = []
+        for lines in self.store.snapshot(_PIECE_BYTES):
+            if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
+                pieces.append(_encode(taken))
+            for key, _, _ in taken:
+                self.store.delete(key)
+            yield max(len(lines), STEP_KEYS)
+        return pieces
+
+    def _release(self, command: Release) -> None:
+        """Forget the keys that were split off."""
+        self.split_off = None
+
+    # --- snapshots ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return a consistent copy of the state. After a split, the generation and what is split off come first."""
+        if self.generation == 1:
+            return super().freeze()
+        return chain(self.split_off.freeze() if self.split_off else [_head(self.generation, 0)], super().freeze())
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        stream = iter(pieces)
+        first = next(stream, b"")
+        kind, format_version, generation, count = _HEAD.decode(first)
+        if kind != self.kind or format_version not in (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE):
+            stream, generation, count = chain([first], stream), 1, 0
+        kept = []
+        for _, piece in zip(range(count), stream):
+            kept.append(bytes(piece))
+            yield
+        split_off = _read_split_off(format_version, generation, kept) if kept else None
+        yield from super().restore_in_steps(stream)
+        self.generation, self.split_off = generation, split_off
+
+
+def shard_state_of(machine: Machine) -> ShardState:
+    """Return the state in a shard's machine, however it is wrapped."""
+    inner: Any = machine
+    while not isinstance(inner, ShardState):
+        inner = inner.inner
+    return inner
+
+
+def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -> SplitOff:
+    """Return the SplitOff in the pieces that `SplitOff.freeze` wrote after the head."""
+    if format_version == _FORMAT_WITH_GENERATION:
+        return SplitOff(pieces[0], generation, tuple(pieces[1:]))
+    at, entry_format, needs_lift = _INHERITANCE.decode(pieces[0])
+    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift)
+
+
+def _head(generation: int, pieces: int, format_version: int = _FORMAT_WITH_GENERATION) -> bytes:
+    """Return the first piece of a state that has split or was split off."""
+    return _encode((KEYS_AND_VALUES, format_version, generation, pieces))

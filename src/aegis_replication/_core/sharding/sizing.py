@@ -1,0 +1,44 @@
+"""Weighing a shard: how many bytes its keys and values have, and which token divides them most evenly."""
+
+from collections import Counter
+from typing import Final
+
+from aegis_replication._core.sharding.shard_machine import ShardState
+from aegis_replication.shard.map import Strategy, split_token
+
+_TURN_KEYS: Final = 4_000
+
+
+class Weighing:
+    """One pass over a shard's keys, a few thousand in each turn. Writes go on, so its figures are estimates."""
+
+    __slots__ = ("_runs", "_strategy", "_weights", "is_done", "middle", "order", "size_bytes", "smaller_bytes")
+
+    def __init__(self, state: ShardState, strategy: Strategy, order: int) -> None:
+        self._runs, self._strategy = state.weigh(), strategy
+        self.order = order  # the number of the order to split for which it was begun; 0: none
+        # The bytes of each run of keys count for the token of its first key.
+        self._weights: Counter[bytes] = Counter()
+        self.is_done = False
+        self.size_bytes = 0
+        # The best token to split at, and the bytes of the smaller part; None and 0 if all keys share one token.
+        self.middle: bytes | None = None
+        self.smaller_bytes = 0
+
+    def advance(self) -> None:
+        """Weigh the next keys, and find the middle after the last."""
+        left = _TURN_KEYS
+        for key, count, size_bytes in self._runs:
+            self._weights[split_token(self._strategy, key)] += size_bytes
+            if (left := left - count) <= 0:
+                return
+        self.is_done, self.size_bytes, before = True, self._weights.total(), 0
+        for token, size_bytes in sorted(self._weights.items()):
+            if (smaller_bytes := min(before, self.size_bytes - before)) > self.smaller_bytes:
+                self.middle, self.smaller_bytes = token, smaller_bytes
+            before += size_bytes
+        self._weights.clear()
+
+    def is_oversized(self, split_bytes: int) -> bool:
+        """Whether the shard is too large, and a split would take off more than crumbs beside one large value or tag."""
+        return 0 < split_bytes < self.size_bytes and 4 * self.smaller_bytes >= split_bytes

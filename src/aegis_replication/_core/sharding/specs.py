@@ -1,0 +1,90 @@
+"""The settings of a shard's replica: its share of the node's budgets, its timeouts and its first configuration."""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.config import MEBIBYTE, RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import SplitOff
+from aegis_replication.log import NOTHING, SnapshotMeta
+from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog, Placement, Sharding
+from aegis_replication.shard.planning import Site
+from aegis_replication.state_machine.base import Machine
+
+_REPLICAS_PER_STRETCH: Final = 16
+_STRETCH_MAX: Final = 10
+_SHARE_BYTES_MIN: Final = 4 * MEBIBYTE
+_BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log_bytes", "trailing_bytes")
+
+
+class ShardOptions(msgspec.Struct, frozen=True):
+    """What the engine of a sharded cluster is given beside its groups."""
+
+    founding: Sharding | None = None  # the settings of a new cluster; None: this node leaves founding to others
+    site: Site = Site()
+    make_machine: Callable[[], Machine] = shard_machine  # for a shard that the disk holds nothing of
+
+
+def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> GroupSpec:
+    """Return `spec`, which has the settings of the whole node, as the replica of a shard needs it."""
+    read_bytes = _share(spec.limits.waiting_read_bytes, spec.config.node_id, catalog)
+    return replace(
+        spec,
+        config=shard_config(spec.config, catalog),
+        limits=replace(spec.limits, waiting_read_bytes=read_bytes),
+        bootstrap=None if placement.parent else first_configuration(placement),
+        introduction=shard_introduction(spec.introduction),
+    )
+
+
+def shard_config(config: RaftConfig, catalog: Catalog) -> RaftConfig:
+    """Return the settings of each shard on a node that has `config`.
+
+    The shards share the node's budgets. With many shards, heartbeat interval and election timeout grow by one factor,
+    so that idle shards cost little. The factor follows from the catalog alone, so all nodes agree on it.
+    """
+    stretch = min(max(_replicas_per_node(catalog) // _REPLICAS_PER_STRETCH, 1), _STRETCH_MAX)
+    return config.replace(
+        priority=min(config.priority, 1),
+        heartbeat_interval=stretch * config.heartbeat_interval_ms,
+        election_timeout_min=stretch * config.election_timeout_min_ms,
+        election_timeout_max=stretch * config.election_timeout_max_ms,
+        **{name: _share(getattr(config, name), config.node_id, catalog) for name in _BUDGETS},
+    )
+
+
+def _replicas_per_node(catalog: Catalog) -> int:
+    """Return how many replicas each node holds if they are spread evenly."""
+    nodes = max(len(catalog.nodes), catalog.sharding.replication_factor)
+    return len(catalog.placements) * catalog.sharding.replication_factor // nodes
+
+
+def _share(budget: int, node: NodeId, catalog: Catalog) -> int:
+    """Return one shard's share of a node's budget of bytes."""
+    count = max(_replicas_per_node(catalog), len(catalog.held_by(node)), 1)
+    return min(budget, max(budget // count, _SHARE_BYTES_MIN))
+
+
+def first_configuration(placement: Placement) -> Configuration | None:
+    """Return the first entry's configuration while a shard is new; None afterwards: a leader sends the log then."""
+    return None if placement.settled_version else Configuration(placement.settled_voters, placement=1)
+
+
+def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
+    """Return the head of the snapshot that a shard has in the place of a first entry if it was split off."""
+    configuration = first_configuration(placement)
+    assert configuration is not None, f"shard {placement.shard.id} isn't new"
+    configuration = replace(configuration, format=split_off.entry_format, needs_lift=split_off.needs_lift)
+    return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
+
+
+def shard_introduction(introduction: Introduction) -> Introduction:
+    """Return what shards are told of a node. The catalog names their leaders, so only priority 0 counts."""
+    return replace(introduction, peer_address="", configuration=NOTHING, priority=min(introduction.priority, 1))

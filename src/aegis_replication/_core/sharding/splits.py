@@ -1,0 +1,114 @@
+"""The manager's decisions about splits, as pure functions from one catalog to the next.
+
+An order to split binds nobody. The shard's own log decides, and the catalog notes each split that a replica reports.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.protocol.management import SplitShard
+from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, SplitOrder
+from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
+
+SPLITS_AT_ONCE: Final = 2
+"""How many shards split for their size at the same time."""
+
+
+def note_splits(catalog: Catalog, survey: Survey) -> Catalog:
+    """Return the catalog with the splits that have happened, and without the orders that found no middle."""
+    placements = dict(catalog.placements)
+    for shard, placement in catalog.placements.items():
+        for told in filter(None, [survey.replica(node, shard) for node in placement.holders]):
+            if told.split_at is not None and told.generation == placement.shard.generation + 1:
+                new = max(placements) + 1
+                placements[shard], placements[new] = placement.split_at(told.split_at, new)
+                break
+            if placement.split is not None and told.failed_order == placement.split.number:
+                placements[shard] = replace(placement, split=None)
+    return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
+
+
+def order_oversized(catalog: Catalog, survey: Survey) -> Catalog:
+    """Return the catalog with orders to split the shards that are too large, as far as they may split now."""
+    free = SPLITS_AT_ONCE - sum(2 * len(survey.copies(each)) > len(each.settled_voters) for each in _under_way(catalog))
+    for placement in oversized(catalog, survey):
+        if free > 0 and _has_room(catalog) and not _obstacle(placement, survey):
+            catalog, free = _ordered(catalog, placement, None), free - 1
+    return catalog
+
+
+def oversized(catalog: Catalog, survey: Survey) -> Iterator[Placement]:
+    """Yield the shards that their leaders find too large."""
+    for shard, placement in catalog.placements.items():
+        told = survey.replica(survey.leader(placement), shard)
+        if told is not None and told.is_oversized and told.generation == placement.shard.generation:
+            yield placement
+
+
+def splitting(catalog: Catalog, survey: Survey) -> set[GroupId]:
+    """Return the shards that are ordered to split or will be next, and those whose new part isn't settled yet."""
+    due = [each for each in oversized(catalog, survey) if _has_room(catalog) and not _obstacle(each, survey)]
+    return {each.parent or each.shard.id for each in (*due, *_under_way(catalog))}
+
+
+def _under_way(catalog: Catalog) -> list[Placement]:
+    """Return the shards that are ordered to split, and the new ones that were split off."""
+    return [placement for placement in catalog.placements.values() if placement.split or placement.parent]
+
+
+def order_split(request: SplitShard, placement: Placement, catalog: Catalog, survey: Survey) -> Catalog:
+    """Return the catalog with an operator's order. Raises InvalidArgument, ChangeRefused or ChangePending."""
+    shard = placement.shard
+    if request.generation < shard.generation:
+        return catalog  # the request has come before
+    at = None if request.at is None else _token_within(request.at, placement, catalog)
+    if placement.split is not None and placement.split.at == at:
+        return catalog
+    if not _has_room(catalog):
+        raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
+    if obstacle := _obstacle(placement, survey):
+        raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; ask again later")
+    return _ordered(catalog, placement, at)
+
+
+def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
+    """Return the token at which a shard is split for `key`. Raises InvalidArgument unless it is inside the shard."""
+    shard, strategy = placement.shard, catalog.sharding.strategy
+    if len(key) > SPLIT_KEY_BYTES_MAX:
+        raise InvalidArgument(f"a split key of {len(key):,} bytes: give at most its first {SPLIT_KEY_BYTES_MAX:,}")
+    owner, token = ShardMap(strategy, catalog.shards).shard_for_key(key), split_token(strategy, key)
+    if token <= owner.start:
+        raise InvalidArgument(f"shard {owner.id} begins at key {key[:100]!r} already: name another key")
+    if owner.id != shard.id:
+        raise InvalidArgument(
+            f"key {key[:100]!r} is outside the range of shard {shard.id}: split shard {owner.id}, which holds it"
+        )
+    return token
+
+
+def _has_room(catalog: Catalog) -> bool:
+    """Whether the cluster may have one shard more than it has and has ordered."""
+    return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
+
+
+def _obstacle(placement: Placement, survey: Survey) -> str:
+    """Return why a shard can't be ordered to split now; "" if it can."""
+    if placement.split is not None:
+        return "it is splitting already"
+    if survey.leader(placement) is None:
+        return "it has no leader"
+    if not placement.is_settled:
+        return "it is moving"
+    full = [node for node in survey.copies(placement) if not survey.has_room(node)]
+    return f"the disk of {full[0]} is full" if full else ""
+
+
+def _ordered(catalog: Catalog, placement: Placement, at: bytes | None) -> Catalog:
+    """Return the catalog with the order to split one shard."""
+    ordered = replace(placement, split=SplitOrder(catalog.revision, at))
+    return replace(catalog, placements=catalog.placements | {placement.shard.id: ordered})

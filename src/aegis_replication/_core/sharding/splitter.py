@@ -1,0 +1,94 @@
+"""A shard leader's steps in a split: it weighs the shard, splits it on order, and releases the part."""
+
+from typing import Final
+
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding.shard_machine import Release, ShardState, Split
+from aegis_replication._core.sharding.sizing import Weighing
+from aegis_replication._core.transactions.lock_waits import STUCK_MS
+from aegis_replication.shard.catalog import Catalog, SplitOrder
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+
+_REWEIGH_SHARE: Final = 8
+"""A shard is weighed again only after `split_bytes` divided by this were written to it."""
+
+
+class Splitter:
+    """The work on splits during one term and generation. The next one begins from the catalog and the state."""
+
+    __slots__ = ("_counted", "_replica", "_state", "_weighing", "_written_bytes", "is_draining", "term")
+
+    def __init__(self, replica: Replica, state: ShardState) -> None:
+        self._replica, self._state, self.term = replica, state, replica.raft.term
+        self._weighing: Weighing | None = None
+        # By how much the shard may have grown since the last weighing began, up to the entry `_counted`.
+        self._written_bytes, self._counted = replica.size_bytes, replica.applied
+        # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
+        self.is_draining = False
+
+    def is_oversized(self, catalog: Catalog) -> bool:
+        """Whether the shard should be split for its size."""
+        return self._weighing is not None and self._weighing.is_oversized(catalog.sharding.split_bytes)
+
+    @property
+    def failed_order(self) -> int:
+        """The number of the order for which the shard has no middle; 0 if there is none."""
+        weighing = self._weighing
+        return weighing.order if weighing is not None and weighing.is_done and weighing.middle is None else 0
+
+    def advance(self, catalog: Catalog) -> bool:
+        """Take the next step, and return whether one was taken. No earlier Split or Release may be unapplied."""
+        replica, state = self._replica, self._state
+        placement = catalog.placements[replica.group]
+        self.is_draining = False
+        if placement.shard.generation != state.generation or replica.commands.pauses or not replica.raft.may_propose:
+            return False
+        if replica.raft.configuration.needs_lift:
+            return False  # a new shard would inherit the revision from before the lift
+        if state.split_off is not None:
+            return is_handed_over(replica, catalog) and self._propose(Release())
+        order = placement.split
+        if self._weigh(order, catalog):
+            return True
+        if (
+            order is None
+            or replica.full
+            or not (placement.is_settled and reconciliation.has_settled(replica.raft, placement))
+        ):
+            return False
+        at = order.at or (self._weighing.middle if self._weighing else None)
+        if at is None:
+            return False
+        # Behind a lock that is stuck, other transactions would be held up for as long as its anchor is down.
+        self.is_draining = replica.waits is not None and replica.waits.oldest_lock()[1] < STUCK_MS
+        return not state.intents.prepared and self._propose(Split(catalog.sharding.strategy, at))
+
+    def _weigh(self, order: SplitOrder | None, catalog: Catalog) -> bool:
+        """Weigh more keys if an order needs the middle or the shard may be too large; returns whether it did."""
+        replica, weighing, limit = self._replica, self._weighing, catalog.sharding.split_bytes
+        self._written_bytes += replica.raft.log.bytes_between(self._counted, replica.applied)
+        self._counted = replica.applied
+        if weighing is None or weighing.is_done:
+            size_bytes, number = (weighing.size_bytes, weighing.order) if weighing else (0, 0)
+            if order is None:
+                is_due = limit > 0 and self._written_bytes > max(limit - size_bytes, limit // _REWEIGH_SHARE)
+            else:
+                is_due = order.at is None and order.number != number
+            if not is_due:
+                return False
+            weighing = self._weighing = Weighing(self._state, catalog.sharding.strategy, order.number if order else 0)
+            self._written_bytes = 0
+        weighing.advance()
+        return True
+
+    def _propose(self, command: Split | Release) -> bool:
+        """Append a command, and return True."""
+        replica = self._replica
+        replica.commands.propose_alone(encode_command(NO_SESSION, 0, 0, command), replica.now_ms, replica.wall_ms)
+        return True
+
+
+def is_handed_over(replica: Replica, catalog: Catalog) -> bool:
+    """Whether each shard that the catalog knows as split off from this one is on a majority of its disks."""
+    return all(placement.parent != replica.group for placement in catalog.placements.values())

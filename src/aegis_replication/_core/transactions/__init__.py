@@ -1,0 +1,1 @@
+"""Two-phase commit: the coordinator, the participant and its locks."""

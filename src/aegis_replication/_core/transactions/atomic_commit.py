@@ -1,0 +1,254 @@
+"""Two-phase commit without network, clock or disk: the coordinator's and a participant's side as plain objects.
+
+For resources of a program's own, such as two databases that must change together. Keys of an aegis cluster need none
+of this: `db.transaction()` commits them, also across shards.
+
+The program carries the messages, and keeps two rules that make the outcome survive a crash:
+
+- A participant stores `pending` and `committed` before it sends an answer, together with what the commit did, and is
+  made anew with them.
+- The coordinator stores that it commits before it sends the first CommitRequest. A transaction of which it has stored
+  nothing is aborted, so aborts need not be stored.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import StrEnum
+from typing import Any, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.arguments import several
+from aegis_replication.errors import InvalidArgument, TransactionEnded
+
+
+class TransactionState(StrEnum):
+    """The states of a transaction."""
+
+    PREPARING = "preparing"  # reads and writes are gathered, or votes
+    PREPARED = "prepared"  # every participant has voted yes
+    COMMITTING = "committing"  # decided; not everybody has confirmed it yet
+    COMMITTED = "committed"
+    ABORTING = "aborting"
+    ABORTED = "aborted"
+    UNKNOWN = "unknown"  # the commit was sent, and no answer came
+
+    @property
+    def is_final(self) -> bool:
+        """Whether nothing can change any more."""
+        return self in (TransactionState.COMMITTED, TransactionState.ABORTED)
+
+
+class _Message(msgspec.Struct, frozen=True, tag=True):
+    """A message. msgspec encodes its type with it, so that one decoder of TwoPhaseMessage reads them all."""
+
+    transaction: str
+
+
+class PrepareRequest(_Message, frozen=True):
+    """Asks a participant whether it can commit. `keys` are those that the transaction writes there."""
+
+    keys: tuple[str, ...] = ()
+
+
+class PrepareResponse(_Message, frozen=True):
+    """A participant's vote. After a yes it holds the keys until it is told the outcome."""
+
+    participant: str
+    vote: bool
+    why: str = ""
+
+
+class CommitRequest(_Message, frozen=True):
+    """Tells a participant to commit."""
+
+
+class CommitAck(_Message, frozen=True):
+    """Says that the participant has committed."""
+
+    participant: str
+
+
+class AbortRequest(_Message, frozen=True):
+    """Tells a participant to abort."""
+
+
+class AbortAck(_Message, frozen=True):
+    """Says that the participant has aborted."""
+
+    participant: str
+
+
+class StatusQuery(_Message, frozen=True):
+    """Asks the coordinator for the outcome, after a yes that no decision has followed."""
+
+    participant: str
+
+
+class StatusResponse(_Message, frozen=True):
+    """Says how far the transaction is, as an answer to a StatusQuery."""
+
+    state: TransactionState
+
+
+TwoPhaseMessage: TypeAlias = (
+    PrepareRequest
+    | PrepareResponse
+    | CommitRequest
+    | CommitAck
+    | AbortRequest
+    | AbortAck
+    | StatusQuery
+    | StatusResponse
+)
+
+
+class TwoPhaseCommit:
+    """The coordinator's side of one transaction: takes votes and acknowledgements, says whom to send what.
+
+    `transaction` is a name of its own for each, such as `str(uuid4())`: a participant carries out a name only once.
+    `parts` names the participants and the keys that each is to write. `messages()` is what to send now, and again as
+    often as the program likes: every message may come late, twice or never.
+    """
+
+    __slots__ = ("_acked", "_parts", "_votes", "state", "transaction")
+
+    def __init__(
+        self,
+        transaction: str,
+        parts: Mapping[str, Iterable[str]],
+        *,
+        state: TransactionState = TransactionState.PREPARING,
+    ) -> None:
+        if not parts or not isinstance(parts, Mapping):
+            raise InvalidArgument(
+                f"transaction {transaction!r} has parts = {parts!r}: name each participant and its keys, "
+                'such as {"orders": ["order/17"]}'
+            )
+        self.transaction = transaction
+        self.state = state  # after a crash: COMMITTING if that was stored, else ABORTING
+        self._parts = {name: tuple(several(f"the keys of {name}", keys)) for name, keys in parts.items()}
+        self._votes: set[str] = set()
+        self._acked: set[str] = set()
+
+    def messages(self) -> dict[str, TwoPhaseMessage]:
+        """Return the message for each participant that hasn't answered yet; empty when all have."""
+        match self.state:
+            case TransactionState.PREPARING:
+                return {
+                    name: PrepareRequest(self.transaction, keys)
+                    for name, keys in self._parts.items()
+                    if name not in self._votes
+                }
+            case TransactionState.COMMITTING:
+                return {name: CommitRequest(self.transaction) for name in self._parts if name not in self._acked}
+            case TransactionState.ABORTING:
+                return {name: AbortRequest(self.transaction) for name in self._parts if name not in self._acked}
+        return {}
+
+    def take(self, message: TwoPhaseMessage) -> None:
+        """Take a vote or an acknowledgement. One that is late, doubled or from a stranger changes nothing."""
+        if message.transaction != self.transaction or getattr(message, "participant", "") not in self._parts:
+            return
+        if isinstance(message, PrepareResponse) and self.state is TransactionState.PREPARING:
+            if not message.vote:
+                self.state = TransactionState.ABORTING
+                return
+            self._votes.add(message.participant)
+            if len(self._votes) == len(self._parts):
+                self.state = TransactionState.PREPARED
+        elif (isinstance(message, CommitAck) and self.state is TransactionState.COMMITTING) or (
+            isinstance(message, AbortAck) and self.state is TransactionState.ABORTING
+        ):
+            self._acked.add(message.participant)
+            if len(self._acked) == len(self._parts):
+                is_committed = self.state is TransactionState.COMMITTING
+                self.state = TransactionState.COMMITTED if is_committed else TransactionState.ABORTED
+
+    def commit(self) -> None:
+        """Decide to commit. Store that before `messages()` are sent. Raises InvalidArgument unless all voted yes."""
+        if self.state is not TransactionState.PREPARED:
+            raise InvalidArgument(f"transaction {self.transaction!r} is {self.state}: only a prepared one can commit")
+        self.state = TransactionState.COMMITTING
+
+    def abort(self) -> None:
+        """Decide to abort. Raises TransactionEnded once the commit is decided."""
+        if self.state in (TransactionState.COMMITTING, TransactionState.COMMITTED):
+            raise TransactionEnded(self.state.value)
+        if self.state is not TransactionState.ABORTED:
+            self.state = TransactionState.ABORTING
+
+    def answer(self, query: StatusQuery) -> StatusResponse:
+        """Return the state for a participant that asks. Answer ABORTED for a transaction that nobody knows."""
+        return StatusResponse(query.transaction, self.state)
+
+
+class ParticipantHandler:
+    """A participant's side: votes, holds the keys that a prepared transaction writes, and carries out what was decided.
+
+    `validate` may refuse a transaction by returning why; `commit` and `abort` are called once for each transaction that
+    was prepared here. `pending` and `committed` are what to store, and to give back after a crash.
+    """
+
+    __slots__ = ("_abort", "_commit", "_validate", "committed", "name", "pending")
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        validate: Callable[[PrepareRequest], str] | None = None,
+        commit: Callable[[str], Any] | None = None,
+        abort: Callable[[str], Any] | None = None,
+        pending: Mapping[str, Iterable[str]] = {},
+        committed: Iterable[str] = (),
+    ) -> None:
+        self.name = name
+        self._validate, self._commit, self._abort = validate, commit, abort
+        # The keys of each transaction that was promised and is not decided. Invariant: no key stands twice.
+        self.pending = {each: tuple(several(f"the keys of {each}", keys)) for each, keys in pending.items()}
+        # Transactions carried out here: late copies of their messages do nothing. Remove those that are long past.
+        self.committed = set(committed)
+
+    @property
+    def locked_keys(self) -> frozenset[str]:
+        """All keys that prepared transactions hold."""
+        return frozenset(key for keys in self.pending.values() for key in keys)
+
+    def handle_prepare(self, request: PrepareRequest) -> PrepareResponse:
+        """Vote. After a yes the keys are held. A repeated request gets the same answer."""
+        if request.transaction not in self.pending and request.transaction not in self.committed:
+            taken = self.locked_keys.intersection(request.keys)
+            why = f"{min(taken)!r} is held by another transaction" if taken else ""
+            why = why or (self._validate(request) if self._validate is not None else "")
+            if why:
+                return PrepareResponse(request.transaction, self.name, False, why)
+            self.pending[request.transaction] = request.keys
+        return PrepareResponse(request.transaction, self.name, True)
+
+    def handle_commit(self, request: CommitRequest) -> CommitAck:
+        """Commit a prepared transaction. One that is committed already is only acknowledged."""
+        if request.transaction in self.pending:
+            if self._commit is not None:
+                self._commit(request.transaction)
+            del self.pending[request.transaction]
+            self.committed.add(request.transaction)
+        return CommitAck(request.transaction, self.name)
+
+    def handle_abort(self, request: AbortRequest) -> AbortAck:
+        """Abort a transaction and release its keys."""
+        if request.transaction in self.pending:
+            if self._abort is not None:
+                self._abort(request.transaction)
+            del self.pending[request.transaction]
+        return AbortAck(request.transaction, self.name)
+
+    def questions(self) -> list[StatusQuery]:
+        """Return what to ask a silent coordinator: one question for each undecided transaction."""
+        return [StatusQuery(transaction, self.name) for transaction in self.pending]
+
+    def handle_status(self, response: StatusResponse) -> CommitAck | AbortAck | None:
+        """Do what the coordinator has decided, and return the acknowledgement; None if it hasn't decided yet."""
+        if response.state in (TransactionState.COMMITTING, TransactionState.COMMITTED):
+            return self.handle_commit(CommitRequest(response.transaction))
+        if response.state in (TransactionState.ABORTING, TransactionState.ABORTED):
+            return self.handle_abort(AbortRequest(response.transaction))
+        return None

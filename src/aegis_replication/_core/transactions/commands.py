@@ -1,0 +1,189 @@
+"""The commands, queries and results of two-phase commit. Only the machines of shards take them.
+
+Their tags continue those in `commands`. docs/transactions.md draws the protocol.
+"""
+
+import struct
+from typing import Annotated, Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, SessionId
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+
+PATIENCE_MS: Final = 1_000
+PATIENCE_MS_MAX: Final = 16_000
+"""How long a transaction may keep others waiting before it is settled: at its first attempt, and at most."""
+
+ITEMS_MAX: Final = 1_000
+"""The most items of one Decide, Resolve or Forget, and the most rows of each kind that Unsettled returns."""
+
+_ID: Final = struct.Struct(f">I{SESSION_BYTES}sQ")
+_FEW: Final = msgspec.Meta(max_length=ITEMS_MAX)
+
+TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, max_length=_ID.size)]
+"""Names a transaction by its Commit: the shard that decides it (its anchor), a session there, and a sequence."""
+
+
+class Vote(_Result, frozen=True):
+    """A shard's answer to Prepare or Commit. `results` and `failed` are those of its part's BatchResult."""
+
+    verdict: Literal["prepared", "committed", "changed", "locked", "abandoned"]
+    results: tuple[Any, ...] = ()
+    failed: int | None = None
+
+
+class UnsettledPart(_Result, frozen=True):
+    """What one shard holds of a transaction: its locks, or the record of its commit."""
+
+    transaction: TransactionId
+    since_ms: int  # Unix time, by the stamp of its entry
+    untold: tuple[GroupId, ...] = ()  # of a record: the shards that have not confirmed the commit
+    locks: int = 0  # how many keys and ranges are locked
+    keys: tuple[bytes, ...] = ()  # the first of these, cut short
+
+
+class Prepare(Message, frozen=True, tag=8):
+    """Lock the keys of `part` if it could be carried out now, and write nothing yet. Result: Vote.
+
+    If it meets a lock, it is refused like a plain write if it `may_wait`; otherwise the vote is "locked".
+    """
+
+    transaction: TransactionId
+    part: Batch
+    may_wait: bool = True
+    patience_ms: Annotated[int, msgspec.Meta(ge=1, le=PATIENCE_MS_MAX)] = PATIENCE_MS
+
+    result = Vote
+
+    def footprint(self) -> Footprint:
+        """Return the footprint of the part."""
+        return self.part.footprint()
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the part."""
+        self.part.validate(limits)
+
+
+class Commit(Message, frozen=True, tag=9):
+    """Carry out the anchor's `part`, and record that the prepared shards `others` must be told. Result: Vote."""
+
+    transaction: TransactionId
+    part: Batch
+    others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
+
+    result = Vote
+
+    def footprint(self) -> Footprint:
+        """Return the footprint of the part."""
+        return self.part.footprint()
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the part."""
+        self.part.validate(limits)
+
+
+class Resolve(Message, frozen=True, tag=10):
+    """Unlock transactions, and write those that are committed (True). Result: how many were still prepared."""
+
+    items: Annotated[tuple[tuple[TransactionId, bool], ...], _FEW]
+
+    result = int
+
+    def footprint(self) -> Footprint:
+        """Return no keys: each Prepare has already authorized and locked those that are written."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+class Forget(Message, frozen=True, tag=11):
+    """Note at the anchor that a shard has resolved a transaction. A record goes with its last shard. Result: None."""
+
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: only commit records change."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+class Decide(Message, frozen=True, tag=12):
+    """Close the sequences of transactions at their anchor, each for a shard that waits: no Commit succeeds afterwards.
+
+    Result: for each, whether its commit is on record. For a shard that still holds its locks, that is its outcome.
+    """
+
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+
+    result = list[bool]
+
+    def footprint(self) -> Footprint:
+        """Return no keys: only sessions change."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the command: decoding has checked the number of items."""
+
+
+Settling: TypeAlias = Resolve | Forget | Decide
+"""The commands that need no session: they may come late, and any number of times."""
+
+
+class Unsettled(Message, frozen=True, tag=39):
+    """List the oldest transactions that are prepared or on record here, or `only` one. Result: UnsettledPart rows."""
+
+    only: TransactionId | None = None
+
+    result = list[UnsettledPart]
+
+    def footprint(self) -> Footprint:
+        """Return no keys, so that the query never waits for the locks that it lists."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the query: decoding has checked the id."""
+
+
+IGNORING_LOCKS: Final = b"\x92\x28"
+"""Put before an encoded query, it makes the query [40, query]: locked keys show their last resolved values."""
+
+
+def transaction_id(anchor: GroupId, session: SessionId, sequence: int) -> TransactionId:
+    """Return the id of the transaction whose Commit has this place."""
+    return _ID.pack(anchor, session, sequence)
+
+
+def place_of(transaction: TransactionId) -> tuple[GroupId, SessionId, int]:
+    """Return the anchor of a transaction, and the session and sequence of its Commit."""
+    return _ID.unpack(transaction)
+
+
+def anchor_of(transaction: TransactionId) -> GroupId:
+    """Return the shard that decides a transaction."""
+    return place_of(transaction)[0]
+
+
+def format_id(transaction: TransactionId) -> str:
+    """Return a transaction's id as operators see it: anchor-session-sequence."""
+    anchor, session, sequence = place_of(transaction)
+    return f"{anchor}-{session.hex()}-{sequence}"
+
+
+def parse_id(text: str) -> TransactionId:
+    """Return the id that `format_id` wrote. Raises InvalidArgument for anything else."""
+    try:
+        anchor, session, sequence = str(text).split("-")
+        if len(session) == 2 * SESSION_BYTES:
+            return transaction_id(int(anchor), bytes.fromhex(session), int(sequence))
+    except (ValueError, struct.error):
+        pass
+    raise InvalidArgument(f"{text!r} is not the id of a transaction: give a whole one, as `aegis tx list` prints it")

@@ -1,0 +1,124 @@
+"""The coordinator of one batch over several shards, as the client and the simulator both drive it.
+
+All shards but the highest prepare. The highest, the anchor, validates, writes and decides in one Commit. A command
+waits for a lock only while its transaction holds none in a higher shard, so no transactions wait in a circle.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from aegis_replication._base.ids import GroupId, SessionId
+from aegis_replication._core.transactions.commands import (
+    PATIENCE_MS,
+    PATIENCE_MS_MAX,
+    Commit,
+    Prepare,
+    Vote,
+    transaction_id,
+)
+from aegis_replication._core.transactions.resolution import Step, ask_anchor, tell
+from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, Operation
+
+
+class Part(NamedTuple):
+    """What one shard does of a batch."""
+
+    batch: Batch
+    positions: list[int]  # of its conditions and operations in the whole batch, where conditions count first
+
+
+def divide(batch: Batch, shards_of: Callable[[Condition | Operation], Sequence[GroupId]]) -> dict[GroupId, Part]:
+    """Return the part of each shard that a batch touches."""
+    found: dict[GroupId, tuple[list[Any], list[Any], list[int]]] = {}
+    pieces: tuple[Any, ...] = (*batch.conditions, *batch.operations)
+    for position, piece in enumerate(pieces):
+        for shard in shards_of(piece):
+            operations, conditions, positions = found.setdefault(shard, ([], [], []))
+            (conditions if position < len(batch.conditions) else operations).append(piece)
+            positions.append(position)
+    return {
+        shard: Part(Batch(tuple(operations), tuple(conditions)), positions)
+        for shard, (operations, conditions, positions) in found.items()
+    }
+
+
+class Coordinator:
+    """The attempts to commit one batch.
+
+    An attempt is `begin`, then `next_round` and `on_vote` until no round is left, and `end` however far it came.
+    """
+
+    __slots__ = ("_asked", "_is_in_order", "_others", "_parts", "_patience_ms", "_votes", "anchor", "transaction")
+
+    def __init__(self, parts: Mapping[GroupId, Part], patience_ms: int = PATIENCE_MS) -> None:
+        self._parts = parts
+        *self._others, self.anchor = sorted(parts)
+        self._patience_ms = patience_ms
+        # Whether shards prepare one after the other and wait for locks, or all at once without waiting.
+        self._is_in_order = len(self._others) == 1
+        # Of the present attempt: its id, the shards that were sent a command, and their answers.
+        self.transaction = b""
+        self._asked: list[GroupId] = []
+        self._votes: dict[GroupId, Vote] = {}
+
+    def begin(self, session: SessionId, sequence: int) -> None:
+        """Begin an attempt. Its Commit must be sent under this unused sequence of an open session at the anchor."""
+        self.transaction = transaction_id(self.anchor, session, sequence)
+        self._asked, self._votes = [], {}
+
+    def next_round(self) -> Mapping[GroupId, Prepare | Commit]:
+        """Return the commands to send now, by shard; none unless every shard asked so far has voted "prepared"."""
+        if [vote.verdict for vote in self._votes.values()] != ["prepared"] * len(self._asked):
+            return {}
+        left = self._others[len(self._asked) :]
+        if not left:
+            self._asked.append(self.anchor)
+            return {self.anchor: Commit(self.transaction, self._parts[self.anchor].batch, tuple(self._others))}
+        shards = left[:1] if self._is_in_order else left
+        self._asked += shards
+        return {
+            shard: Prepare(self.transaction, self._parts[shard].batch, self._is_in_order, self._patience_ms)
+            for shard in shards
+        }
+
+    def on_vote(self, shard: GroupId, vote: Vote) -> None:
+        """Note a shard's answer, and what the next attempt must do better."""
+        self._votes[shard] = vote
+        if vote.verdict == "locked":
+            self._is_in_order = True
+        elif vote.verdict == "abandoned":  # else a transaction that needs longer would never commit
+            self._patience_ms = min(2 * self._patience_ms, PATIENCE_MS_MAX)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the Commit was sent and has no vote. Only the anchor can tell the outcome then."""
+        return self.anchor in self._asked and self.anchor not in self._votes
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether the anchor has answered that the transaction is committed."""
+        return self.anchor in self._votes and self._votes[self.anchor].verdict == "committed"
+
+    def end(self) -> list[Step]:
+        """Return the steps that release the locks of this attempt. No further round of it may be sent."""
+        if self.is_in_doubt:
+            return [ask_anchor(self.transaction, shard) for shard in self._others]
+        votes = self._votes
+        holding = [shard for shard in self._asked if shard not in votes or votes[shard].verdict == "prepared"]
+        return [tell(self.transaction, shard, is_committed=self.is_committed) for shard in holding]
+
+    def result(self) -> BatchResult | None:
+        """Return the result of the whole batch; None if this attempt has neither committed nor failed a condition."""
+        if not self.is_committed:
+            failed = [
+                self._parts[shard].positions[vote.failed]
+                for shard, vote in self._votes.items()
+                if vote.failed is not None
+            ]
+            return BatchResult(False, (), min(failed)) if failed else None
+        results: dict[int, Any] = {}
+        for shard, (batch, positions) in self._parts.items():
+            for position, result in zip(positions[len(batch.conditions) :], self._votes[shard].results, strict=True):
+                # Only a DeleteRange is in several parts, and its counts add up.
+                results[position] = results[position] + result if position in results else result
+        return BatchResult(True, tuple([results[position] for position in sorted(results)]))

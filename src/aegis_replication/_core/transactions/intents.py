@@ -1,0 +1,92 @@
+"""What a shard holds of unsettled transactions: the prepared ones with their locks, and the records of commits."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.transactions.commands import Prepare, TransactionId
+from aegis_replication.state_machine.footprints import LockSet, locks_of
+from aegis_replication.state_machine.message import Footprint
+
+
+class Intent(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A prepared part of a transaction."""
+
+    prepare: Prepare
+    version: int  # reserved for its writes, so that the vote can name it
+    since_ms: int
+
+
+class Record(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An anchor's record of a commit."""
+
+    untold: tuple[GroupId, ...]  # the shards that may still hold its locks
+    since_ms: int
+
+
+class Intents:
+    """The unsettled transactions of one shard, the oldest first. Keys that are only read are locked in shared mode."""
+
+    __slots__ = ("_ranges", "_readers", "_writers", "locks", "prepared", "records", "releases")
+
+    def __init__(self) -> None:
+        self.prepared: dict[TransactionId, Intent] = {}
+        self.records: dict[TransactionId, Record] = {}
+        # These follow from `prepared`: the locks of each transaction, of those that lock ranges, and by key.
+        self.locks: dict[TransactionId, LockSet] = {}
+        self._ranges: dict[TransactionId, LockSet] = {}
+        self._writers: dict[bytes, TransactionId] = {}
+        self._readers: dict[bytes, set[TransactionId]] = {}
+        # Rises whenever locks are released, for those who wait. No part of the replicated state.
+        self.releases = 0
+
+    def hold(self, intent: Intent, locks: LockSet) -> None:
+        """Keep a prepared part, and take its locks, which must be free."""
+        transaction = intent.prepare.transaction
+        self.prepared[transaction], self.locks[transaction] = intent, locks
+        for key in locks.written:
+            self._writers[key] = transaction
+        for key in locks.read:
+            self._readers.setdefault(key, set()).add(transaction)
+        if locks.cleared or locks.scanned:
+            self._ranges[transaction] = locks
+
+    def release(self, transaction: TransactionId) -> Intent:
+        """Unlock a prepared transaction, and return its part."""
+        locks = self.locks.pop(transaction)
+        for key in locks.written:
+            del self._writers[key]
+        for key in locks.read:
+            self._readers[key].remove(transaction)
+            if not self._readers[key]:
+                del self._readers[key]
+        self._ranges.pop(transaction, None)
+        self.releases += 1
+        return self.prepared.pop(transaction)
+
+    def may_block(self, footprint: Footprint) -> bool:
+        """Return False if no lock can conflict with `footprint`. This is a cheap test to run before `holder`."""
+        for key in footprint.written + footprint.read:
+            if key in self._writers or key in self._readers:
+                return True
+        return bool(self._ranges or footprint.scanned or footprint.cleared)
+
+    def holder(self, wanted: LockSet) -> TransactionId | None:
+        """Return a transaction whose locks conflict with `wanted`, the same on all replicas; None if there is none."""
+        for transaction, held in (self.locks if wanted.scanned or wanted.cleared else self._ranges).items():
+            if held.conflicts(wanted):
+                return transaction
+        writers, readers = self._writers, self._readers
+        found = [writers[key] for key in (*wanted.written, *wanted.read) if key in writers]
+        if readers:
+            found += [min(readers[key]) for key in wanted.written if key in readers]
+        return min(found) if found else None
+
+    def replace(self, intents: Iterable[Intent], records: dict[TransactionId, Record]) -> None:
+        """Replace everything by what a snapshot holds."""
+        for transaction in list(self.prepared):
+            self.release(transaction)
+        for intent in intents:
+            self.hold(intent, locks_of(intent.prepare))
+        self.records = records

@@ -1,0 +1,186 @@
+"""Requests that have met a transaction's lock wait in the replica, in the order in which they met it.
+
+Nothing here is needed for safety: the machine refuses whatever meets a lock, and a client sends that again.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
+from aegis_replication._core.transactions.commands import Commit, Prepare, Settling, TransactionId, Vote
+from aegis_replication._core.transactions.intents import Intents
+from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication.log import Entry
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import Command, Query
+from aegis_replication.state_machine.footprints import LockSet, locks_of
+
+WAITERS_MAX: Final = 1_024
+WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
+"""How many requests, and bytes of them, may wait in one replica. Further ones are refused, and their clients pause."""
+
+STUCK_MS: Final = 2_000.0
+"""Nobody waits for a lock of this age. Requests are refused at once, so that their errors can name the lock."""
+
+PREPARE_WAIT_MS: Final = 500.0
+"""A Prepare that has waited for so long goes back to its client instead of into the log. Otherwise each Prepare that a
+dead client has left in the queue would lock the key for another second."""
+
+_SEND_AGAIN: Final = "other transactions want these keys, too: send again"
+_COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
+_QUERY: Final = msgspec.msgpack.Decoder(Query)
+_NOTABLE: Final = frozenset((Failure, Vote))
+
+
+class Waiter(msgspec.Struct, gc=False):
+    """A request that waits. It has had no effect so far."""
+
+    caller: Caller
+    body: bytes
+    locks: LockSet
+    is_read: bool = False
+    is_prepare: bool = False
+    lease_ms: float = inf  # of a read: until when its reply is good
+    holder: TransactionId | None = None  # of the lock that was in its way when last looked at
+    since_ms: float = inf  # when `note_ages` first saw it
+
+
+class LockWaits:
+    """The requests that wait for locks in one replica of a shard, and the ages of its unsettled transactions.
+
+    A Prepare queues behind the waiters that it conflicts with. Otherwise a stream of transactions could keep a key
+    locked for ever, or some key of a range.
+    """
+
+    __slots__ = (
+        "_now_ms",
+        "_releases",
+        "_since_ms",
+        "_size_bytes",
+        "_stuck",
+        "_wanted",
+        "intents",
+        "votes",
+        "waited",
+        "waiters",
+    )
+
+    def __init__(self, intents: Intents) -> None:
+        self.intents = intents
+        self.waiters: list[Waiter] = []
+        # What all waiters touch, and the bytes of their requests.
+        self._wanted = LockSet()
+        self._size_bytes = 0
+        # `intents.releases` when the waiters were last looked at; None: they must be looked at in any case.
+        self._releases: int | None = None
+        # When `note_ages` first saw each transaction. Followers note it, too: a new leader doesn't wait anew.
+        self._since_ms: dict[TransactionId, float] = {}
+        self._now_ms = 0.0
+        self._stuck: set[TransactionId] = set()
+        # For metrics: the votes that this replica has sent as leader, by verdict, and how often a request had to wait.
+        self.votes: Counter[str] = Counter()
+        self.waited = 0
+
+    # --- ages ---
+
+    def note_ages(self, now_ms: float) -> None:
+        """Note which transactions are unsettled now, and which of their locks are stuck."""
+        intents, known, self._now_ms = self.intents, self._since_ms, now_ms
+        self._since_ms = {each: known.get(each, now_ms) for each in (*intents.prepared, *intents.records)}
+        self._stuck = {each for each in intents.prepared if self.age_ms(each) >= STUCK_MS}
+        for waiter in self.waiters:
+            waiter.since_ms = min(waiter.since_ms, now_ms)
+        if self._stuck:
+            self._releases = None
+
+    def age_ms(self, transaction: TransactionId) -> float:
+        """Return for how long this replica had seen a transaction unsettled at the last `note_ages`."""
+        return self._now_ms - self._since_ms.get(transaction, self._now_ms)
+
+    def oldest_lock(self) -> tuple[TransactionId | None, float]:
+        """Return the transaction that was prepared first and its age in ms; None and 0 if none is prepared."""
+        oldest = next(iter(self.intents.prepared), None)
+        return oldest, 0.0 if oldest is None else self.age_ms(oldest)
+
+    # --- beginning to wait ---
+
+    def answer(self, entry: Entry, callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
+        """Reply to the callers of an applied entry, except those whose commands have met a lock and can wait."""
+        if _NOTABLE.isdisjoint(map(type, results)):
+            reply_results(callers, results, replies)
+            return
+        for caller, result, command in zip(callers, results, _COMMANDS.decode(entry.payload), strict=True):
+            if type(result) is Vote:
+                self.votes[result.verdict] += 1
+            elif is_locked(result):
+                asked: Any = _COMMAND.decode(command)[3]
+                if self._add(Waiter(caller, bytes(command), locks_of(asked), is_prepare=type(asked) is Prepare)):
+                    continue
+            reply_results((caller,), (result,), replies)
+
+    def keep_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:
+        """Let a confirmed read wait that has met a lock; returns False if it must be refused instead."""
+        return self._add(Waiter(caller, query, locks_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
+
+    def hold_back(self, caller: Caller, command: bytes, replies: list[Reply]) -> bool:
+        """Queue or answer a new command if it is a Prepare that would overtake a waiter; returns whether it is."""
+        asked = _COMMAND.decode(command)[3]
+        if type(asked) is not Prepare or asked.transaction in self.intents.prepared:
+            return False
+        locks = locks_of(asked)
+        if not locks.conflicts(self._wanted):
+            return False
+        if not asked.may_wait:
+            self.votes["locked"] += 1
+            reply_results((caller,), (Vote("locked"),), replies)
+        elif not self._add(Waiter(caller, command, locks, is_prepare=True)):
+            replies.append(reply_with(caller, wire.REFUSED, _SEND_AGAIN))
+        return True
+
+    def _add(self, waiter: Waiter) -> bool:
+        """Queue a request and return True, unless too many wait or its lock is stuck."""
+        waiter.holder = self.intents.holder(waiter.locks)
+        if len(self.waiters) >= WAITERS_MAX or self._size_bytes >= WAITING_BYTES_MAX or waiter.holder in self._stuck:
+            return False
+        if waiter.holder is None:  # a later command of the same entry may have released the lock
+            self._releases = None
+        self.waited += 1
+        self._queue(waiter)
+        return True
+
+    def _queue(self, waiter: Waiter) -> None:
+        """Put a waiter at the end of the queue."""
+        self.waiters.append(waiter)
+        self._wanted.add(waiter.locks)
+        self._size_bytes += len(waiter.body)
+
+    # --- going on ---
+
+    def take_ready(self, replies: list[Reply]) -> list[Waiter]:
+        """Remove and return the waiters that are to be tried again: their keys are free, or their lock is stuck."""
+        intents = self.intents
+        if self._releases == intents.releases:
+            return []
+        self._releases, ready = intents.releases, []
+        for waiter in self.take_all():
+            if waiter.holder not in intents.prepared:
+                waiter.holder = intents.holder(waiter.locks)
+            is_blocked = waiter.holder is not None or (waiter.is_prepare and waiter.locks.conflicts(self._wanted))
+            if is_blocked and waiter.holder not in self._stuck:
+                self._queue(waiter)
+            elif waiter.is_prepare and self._now_ms - waiter.since_ms >= PREPARE_WAIT_MS:
+                replies.append(reply_with(waiter.caller, wire.REFUSED, _SEND_AGAIN))
+            else:
+                ready.append(waiter)
+        return ready
+
+    def take_all(self) -> list[Waiter]:
+        """Remove and return all waiters."""
+        waiters, self.waiters, self._wanted, self._size_bytes = self.waiters, [], LockSet(), 0
+        return waiters

@@ -1,0 +1,246 @@
+"""The machine of a shard: keys and values that take part in two-phase commit, and obey its locks."""
+
+from collections.abc import Callable, Iterable, Iterator
+from heapq import nsmallest
+from itertools import chain, islice
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.ids import SessionId
+from aegis_replication._core.transactions.commands import (
+    IGNORING_LOCKS,
+    ITEMS_MAX,
+    Commit,
+    Decide,
+    Forget,
+    Prepare,
+    Resolve,
+    TransactionId,
+    Unsettled,
+    UnsettledPart,
+    Vote,
+    anchor_of,
+    format_id,
+    place_of,
+)
+from aegis_replication._core.transactions.intents import Intent, Intents, Record
+from aegis_replication.errors import UNDECODABLE
+from aegis_replication.log import Entry
+from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
+from aegis_replication.state_machine.commands import Query
+from aegis_replication.state_machine.footprints import LockSet, locks_of
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS
+from aegis_replication.state_machine.store import OrderedStore
+
+UNSETTLED_MAX: Final = 20_000
+"""How many prepared transactions a shard holds, and how many records. It decides states: never change it."""
+
+_FORMAT_WITH_INTENTS: Final = 2
+_LOCKED: Final = "locked by transaction "
+_CROWDED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
+_KEYS_SHOWN: Final = 10
+_KEY_BYTES_SHOWN: Final = 100
+
+_encode = msgspec.msgpack.Encoder().encode
+_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
+_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
+_INTENT: Final = msgspec.msgpack.Decoder(Intent)
+_RECORDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
+
+
+class Participant(KeyValueMachine):
+    """A key-value machine that prepares, commits and resolves the parts of transactions.
+
+    A command or query that meets a lock is REFUSED and leaves no trace. `close` is `SessionMachine.close_sequence` of
+    the sessions around this machine.
+    """
+
+    __slots__ = ("_close", "_now_ms", "_obeying", "intents")
+
+    def __init__(
+        self,
+        limits: KeyValueLimits | None,
+        close: Callable[[SessionId, int, Vote], None],
+        store: OrderedStore | None = None,
+    ) -> None:
+        super().__init__(limits, store)
+        self._close = close
+        self._now_ms = 0
+        self.intents = Intents()
+        self._obeying = dict.fromkeys(self._writes, self._write_unless_locked)
+        self._handlers |= {
+            Prepare: self._prepare,
+            Commit: self._commit,
+            Resolve: self._resolve,
+            Forget: self._forget,
+            Decide: self._decide,
+        }
+        self._queries[Unsettled] = self._unsettled
+
+    def begin(self, entry: Entry) -> None:
+        """Note the time of the next commands. It is shown to operators, and decides nothing."""
+        self._now_ms = entry.stamp >> STAMP_LOGICAL_BITS
+
+    # --- plain commands and queries ---
+
+    def _choose_handlers(self) -> None:
+        """Let plain writes look for locks only while there are any. The table is changed in place, within an entry."""
+        self._handlers.update(self._obeying if self.intents.prepared else self._writes)
+
+    def _write_unless_locked(self, command: Message) -> Any:
+        """Carry out a plain write, or refuse it."""
+        footprint = command.footprint()
+        if self.intents.may_block(footprint) and (refusal := self._refusal(LockSet(footprint))):
+            return refusal
+        return self._writes[type(command)](command)
+
+    def query(self, query: bytes) -> Any:
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
+        try:
+            asked = _QUERY.decode(query)
+        except UNDECODABLE:
+            return super().query(query.removeprefix(IGNORING_LOCKS))
+        if self.intents.prepared and (refusal := self._refusal(locks_of(asked))):
+            return refusal
+        return self._answer(asked)
+
+    def _refusal(self, wanted: LockSet) -> Failure | None:
+        """Return the answer to a request that meets a lock; None if all that it wants is free."""
+        holder = self.intents.holder(wanted)
+        if holder is None:
+            return None
+        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, which shard {anchor_of(holder)} has to decide")
+
+    # --- two-phase commit ---
+
+    def _prepare(self, command: Prepare) -> Steps:
+        """Try a part out, take it back, and lock its keys. Under these locks it will have the same results again."""
+        if command.transaction in self.intents.prepared:
+            return Failure(INVALID, f"transaction {format_id(command.transaction)} is prepared here already")
+        if len(self.intents.prepared) >= UNSETTLED_MAX:
+            return _CROWDED
+        locks = locks_of(command)
+        if refusal := self._refusal(locks):
+            return refusal if command.may_wait else Vote("locked")
+        version = self._revision + 1
+        result = yield from self._batch(command.part, is_trial=True)
+        if type(result) is Failure:
+            return result
+        if not result:
+            return Vote("changed", (), result.failed)
+        self.intents.hold(Intent(command, version, self._now_ms), locks)
+        self._choose_handlers()
+        yield len(result.results)
+        return Vote("prepared", result.results)
+
+    def _commit(self, command: Commit) -> Steps:
+        """Carry out the anchor's part, which commits the whole transaction, and record that."""
+        if len(self.intents.records) >= UNSETTLED_MAX:
+            return _CROWDED
+        if self.intents.prepared and (refusal := self._refusal(locks_of(command))):
+            return refusal
+        result = yield from self._batch(command.part)
+        if type(result) is Failure:
+            return result
+        if not result:
+            return Vote("changed", (), result.failed)
+        self.intents.records[command.transaction] = Record(command.others, self._now_ms)
+        yield len(result.results)
+        return Vote("committed", result.results)
+
+    def _resolve(self, command: Resolve) -> Steps:
+        """Unlock transactions, and write the committed ones with the versions that were reserved for them."""
+        before = len(self.intents.prepared)
+        for transaction, is_committed in command.items:
+            if transaction not in self.intents.prepared:
+                continue
+            intent = self.intents.release(transaction)
+            if is_committed:
+                yield from self._transact(intent.prepare.part.operations, intent.version)
+            yield len(intent.prepare.part.operations)
+        self._choose_handlers()
+        return before - len(self.intents.prepared)
+
+    def _forget(self, command: Forget) -> None:
+        """Strike shards from the records of commits, and drop the records that name none any more."""
+        records = self.intents.records
+        for transaction, told in command.items:
+            if (record := records.get(transaction)) is None:
+                continue
+            if untold := tuple([shard for shard in record.untold if shard != told]):
+                records[transaction] = Record(untold, record.since_ms)
+            else:
+                del records[transaction]
+
+    def _decide(self, command: Decide) -> list[bool]:
+        """Keep transactions from committing from now on, and return for each whether its commit is on record."""
+        for transaction, _ in command.items:
+            _, session, sequence = place_of(transaction)
+            self._close(session, sequence, Vote("abandoned"))
+        return [transaction in self.intents.records for transaction, _ in command.items]
+
+    def _unsettled(self, query: Unsettled) -> list[UnsettledPart]:
+        """Return the oldest prepared transactions and records, or those of one transaction."""
+        intents, rows = self.intents, []
+        for transaction in _chosen(intents.prepared, query.only):
+            held = intents.locks[transaction]
+            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared)]
+            shown = tuple(key[:_KEY_BYTES_SHOWN] for key in nsmallest(_KEYS_SHOWN, keys))
+            rows.append(UnsettledPart(transaction, intents.prepared[transaction].since_ms, (), len(keys), shown))
+        for transaction in _chosen(intents.records, query.only):
+            record = intents.records[transaction]
+            rows.append(UnsettledPart(transaction, record.since_ms, record.untold))
+        return rows
+
+    # --- snapshots ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return a consistent copy of the state. Unsettled transactions, if there are any, come before the keys."""
+        intents, records = list(self.intents.prepared.values()), list(self.intents.records.items())
+        if not intents and not records:
+            return super().freeze()
+        parts = [records[first : first + ITEMS_MAX] for first in range(0, len(records), ITEMS_MAX)]
+        head = (self.kind, _FORMAT_WITH_INTENTS, len(intents), len(parts))
+        return chain(map(_encode, [head, *intents, *parts]), super().freeze())
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        stream = iter(pieces)
+        first = next(stream, b"")
+        kind, format_version, intent_count, part_count = _HEAD.decode(first)
+        intents: list[Intent] = []
+        records: dict[TransactionId, Record] = {}
+        if (kind, format_version) == (self.kind, _FORMAT_WITH_INTENTS):
+            for _ in range(intent_count):
+                intents.append(_INTENT.decode(next(stream, b"")))
+                yield
+            for _ in range(part_count):
+                records.update(_RECORDS.decode(next(stream, b"")))
+                yield
+        else:
+            stream = chain([first], stream)
+        yield from super().restore_in_steps(stream)
+        self.intents.replace(intents, records)
+        self._choose_handlers()
+
+
+def is_locked(result: Any) -> bool:
+    """Whether a result is the refusal of a request that met a lock."""
+    return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
+
+
+def intents_of(machine: Machine) -> Intents | None:
+    """Return the unsettled transactions of a shard's machine, however it is wrapped; None for another machine."""
+    inner: Any = machine
+    while inner is not None and not isinstance(inner, Participant):
+        inner = getattr(inner, "inner", None)
+    return None if inner is None else inner.intents
+
+
+def _chosen(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:
+    """Return the first of `transactions`, or `only` if it is among them."""
+    return islice((each for each in transactions if only in (None, each)), ITEMS_MAX)

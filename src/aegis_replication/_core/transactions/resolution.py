@@ -1,0 +1,58 @@
+"""Settling: how the outcome of a transaction reaches the shards that have prepared it.
+
+Decide at the anchor is followed by Resolve at a shard, and that by Forget at the anchor. Each command states a fact
+that stays true, so anybody may begin the chain, repeat it or drop it, and nobody has to remember it.
+"""
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.transactions.commands import (
+    ITEMS_MAX,
+    Decide,
+    Forget,
+    Resolve,
+    Settling,
+    TransactionId,
+    anchor_of,
+)
+
+
+class Step(NamedTuple):
+    """One item of a settling command, and the shard that it goes to."""
+
+    shard: GroupId
+    kind: type[Settling]
+    item: tuple[TransactionId, Any]
+
+
+def ask_anchor(transaction: TransactionId, shard: GroupId) -> Step:
+    """Return the first step in settling a transaction of unknown outcome that `shard` may have prepared."""
+    return Step(anchor_of(transaction), Decide, (transaction, shard))
+
+
+def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> Step:
+    """Return the step that tells `shard` the outcome of a transaction."""
+    return Step(shard, Resolve, (transaction, is_committed))
+
+
+def steps_after(shard: GroupId, command: Settling, result: Any) -> list[Step]:
+    """Return the steps that follow once `shard` has carried out `command` with this result."""
+    if isinstance(command, Decide):
+        return [tell(*item, is_committed=found) for item, found in zip(command.items, result, strict=True)]
+    if isinstance(command, Resolve):
+        return [Step(anchor_of(each), Forget, (each, shard)) for each, is_committed in command.items if is_committed]
+    return []
+
+
+def commands_for(steps: Iterable[Step]) -> list[tuple[GroupId, Settling]]:
+    """Return as few commands as hold all `steps`, each with its shard."""
+    gathered: dict[tuple[GroupId, type[Settling]], list[Any]] = {}
+    for shard, kind, item in steps:
+        gathered.setdefault((shard, kind), []).append(item)
+    return [
+        (shard, kind(tuple(items[first : first + ITEMS_MAX])))
+        for (shard, kind), items in gathered.items()
+        for first in range(0, len(items), ITEMS_MAX)
+    ]

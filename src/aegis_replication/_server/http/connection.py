@@ -1,0 +1,219 @@
+"""One HTTP connection: requests are answered in order, within limits of bytes and time."""
+
+import asyncio
+import logging
+from email.utils import formatdate
+from typing import Final, Protocol
+
+import h11
+import msgspec
+
+from aegis_replication._core.auth.rules import digest_of
+from aegis_replication._server.http.answer import Answer, Request, error
+from aegis_replication.transport.reporting import Reporter
+from aegis_replication.transport.sockets import as_transport, remote_address
+from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
+
+_READ_BYTES: Final = 4096
+# A connection that is closed before all bytes of the caller were read loses its last answer.
+_LINGER_SECONDS: Final = 1.0
+_LINGER_READS: Final = 16
+
+
+class HttpLimits(msgspec.Struct, frozen=True):
+    """What one caller, and all of them together, may take."""
+
+    connections: int = 64
+    connections_per_address: int = 32  # so that one machine can't keep probes and monitors out
+    surplus: int = 16  # callers above that who are told so at a time; the others are closed without a word
+    head_bytes: int = 8192  # of a request line and its headers
+    head_seconds: float = 5.0  # from a connection's beginning, or a request's first byte, to the end of its head
+    idle_seconds: float = 75.0  # between two requests; a monitor that asks once a minute keeps its connection
+    write_seconds: float = 10.0  # for a caller to take an answer
+
+
+class Port(Protocol):
+    """What a connection needs of the port that has accepted it, and tells it."""
+
+    report: Reporter
+
+    @property
+    def limits(self) -> HttpLimits:
+        """What callers may take."""
+
+    async def answer(self, request: Request) -> Answer:
+        """Return the answer to a request."""
+
+    def count_refusal(self, reason: str) -> None:
+        """Count a connection that is closed for `reason`."""
+
+    def on_ended(self, connection: "HttpConnection") -> None:
+        """Forget a connection."""
+
+
+class HttpConnection:
+    """One caller. `start` begins a task that runs until the connection is closed."""
+
+    __slots__ = ("_http", "_is_head", "_port", "_reader", "_writer", "remote", "task")
+
+    task: asyncio.Task[None]
+
+    def __init__(self, port: Port, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._port, self._reader, self._writer = port, reader, writer
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=port.limits.head_bytes)
+        self._is_head = False  # the caller asks for the head of an answer alone
+        self.remote = remote_address(as_transport(writer.transport))
+        writer.transport.set_write_buffer_limits(high=0)  # so `drain` returns when the system has all bytes
+
+    def start(self, refusal: Answer | None) -> None:
+        """Answer requests, or send `refusal` and close."""
+        self.task = asyncio.get_running_loop().create_task(self._run(refusal))
+
+    async def _run(self, refusal: Answer | None) -> None:
+        """Serve the caller, or turn it away, and close the connection."""
+        try:
+            if refusal is not None:
+                await self._send(refusal)
+                await self._linger()
+            else:
+                await self._serve()
+        except (OSError, TimeoutError):
+            pass  # the caller has left, or takes no answer, which was counted already
+        finally:
+            self._port.on_ended(self)
+            self._writer.transport.abort()
+
+    async def _serve(self) -> None:
+        """Answer requests until the caller leaves or breaks a limit."""
+        limits, is_first = self._port.limits, True
+        while True:
+            try:
+                request = await self._next_request(limits.head_seconds if is_first else limits.idle_seconds)
+            except TimeoutError:
+                if is_first or self._has_begun:
+                    self._refuse("late", f"no whole request head within {limits.head_seconds:g} s")
+                    await self._give_up(error(408, f"send the whole request head within {limits.head_seconds:g} s"))
+                return
+            except h11.RemoteProtocolError as malformed:
+                self._refuse("garbage", "no HTTP/1.1 request")  # h11's text quotes the line, which may hold a token
+                await self._give_up(self._explain(malformed))
+                return
+            if request is None:
+                return
+            await self._send(await self._port.answer(request))
+            if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
+                await self._linger()
+                return
+            self._http.start_next_cycle()
+            is_first = self._is_head = False
+
+    @property
+    def _has_begun(self) -> bool:
+        """Whether a request has begun that isn't complete."""
+        return bool(self._http.trailing_data[0])
+
+    async def _next_request(self, patience_seconds: float) -> Request | None:
+        """Return the next request as soon as its head is complete; None when the caller has left.
+
+        The caller has `patience_seconds` until the first byte, and `head_seconds` from then on. Raises TimeoutError
+        when it takes longer.
+        """
+        until = asyncio.get_running_loop().time() + patience_seconds
+        had_begun = False
+        while True:
+            event = self._http.next_event()
+            if isinstance(event, h11.Request):
+                return self._read_head(event)
+            if event is not h11.NEED_DATA:
+                return None
+            if self._has_begun and not had_begun:
+                had_begun = True
+                until = min(until, asyncio.get_running_loop().time() + self._port.limits.head_seconds)
+            async with asyncio.timeout_at(until):
+                data = await self._reader.read(_READ_BYTES)
+            self._http.receive_data(data)
+            if not data and not self._has_begun:
+                return None
+
+    def _read_head(self, event: h11.Request) -> Request:
+        """Return the request whose head h11 has parsed."""
+        headers = {name: value.decode("latin-1") for name, value in event.headers}
+        has_body = headers.get(b"content-length", "0") != "0" or b"transfer-encoding" in headers
+        if not has_body:
+            self._http.next_event()  # the end of the request
+        self._is_head = event.method == b"HEAD"
+        target = event.target.decode("latin-1")
+        if "://" in target:  # a whole address, as proxies are asked for
+            target = "/" + target.partition("://")[2].partition("/")[2]
+        path, _, query = target.partition("?")
+        scheme, _, token = headers.get(b"authorization", "").partition(" ")
+        return Request(
+            event.method.decode("latin-1"),
+            path,
+            query,
+            headers.get(b"host", ""),
+            headers.get(b"accept", ""),
+            has_body,
+            is_encrypted(self._writer.transport),
+            certified_of(self._writer.transport),
+            self.remote,
+            digest_of(token.strip().encode()) if scheme.lower() == "bearer" else b"",
+            subject_error_of(self._writer.transport),
+        )
+
+    def _explain(self, malformed: h11.RemoteProtocolError) -> Answer:
+        """Return an answer that tells the caller why its bytes are no request."""
+        status = malformed.error_status_hint
+        if status == 431:
+            return error(431, f"request line and headers may have {self._port.limits.head_bytes} bytes together")
+        return error(status, f"this is no HTTP/1.1 request: {malformed}")
+
+    def _refuse(self, reason: str, text: str) -> None:
+        """Count and log a connection that is about to be closed."""
+        self._port.count_refusal(reason)
+        self._port.report.log_seldom(reason, f"closed {self.remote}: {text}", logging.INFO)
+
+    async def _give_up(self, answer: Answer) -> None:
+        """Send a last answer, if one can still be sent."""
+        if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            await self._send(answer)
+            await self._linger()
+
+    async def _send(self, answer: Answer) -> None:
+        """Send an answer. Raises TimeoutError when the caller doesn't take it, and OSError when it has left."""
+        headers = [
+            ("Date", formatdate(usegmt=True)),
+            ("Content-Type", answer.content_type),
+            ("Content-Length", str(len(answer.body))),
+            ("Cache-Control", "no-store"),
+            ("X-Content-Type-Options", "nosniff"),
+            *answer.headers,
+        ]
+        if self._http.their_state is not h11.DONE:  # what the caller still sends isn't read
+            headers.append(("Connection", "close"))
+        response = h11.Response(status_code=answer.status, headers=headers)
+        packets = [self._http.send(response)]
+        if not self._is_head:
+            packets.append(self._http.send(h11.Data(data=answer.body)))
+        packets.append(self._http.send(h11.EndOfMessage()))
+        if self._writer.transport.is_closing():  # uvloop raises RuntimeError for a write to a closed one
+            raise ConnectionResetError("the caller left before its answer")
+        self._writer.write(b"".join(packets))
+        try:
+            async with asyncio.timeout(self._port.limits.write_seconds):
+                await self._writer.drain()
+        except TimeoutError:
+            self._refuse("stalled", "it takes no answers")
+            raise
+
+    async def _linger(self) -> None:
+        """End the answers, and read on for a moment until the caller has closed: so the last answer isn't lost."""
+        if self._writer.can_write_eof():
+            self._writer.write_eof()
+        try:
+            async with asyncio.timeout(_LINGER_SECONDS):
+                for _ in range(_LINGER_READS):
+                    if not await self._reader.read(_READ_BYTES):
+                        return
+        except TimeoutError:
+            pass

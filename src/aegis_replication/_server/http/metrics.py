@@ -1,0 +1,81 @@
+"""The page for Prometheus: all figures as they are now, in its text format or as OpenMetrics."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import inf
+from typing import Final, TypeAlias
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.exposition import generate_latest
+from prometheus_client.metrics_core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+)
+from prometheus_client.metrics_core import (
+    Metric as Family,
+)
+from prometheus_client.openmetrics.exposition import generate_latest as generate_open_metrics
+from prometheus_client.registry import Collector
+
+from aegis_replication._base.histogram import Histogram
+from aegis_replication._server.http.answer import Answer, Page, Request
+from aegis_replication._server.observability.metrics import METRICS, Figure, Metric
+
+TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
+OPEN_METRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+
+Source: TypeAlias = Callable[[], Iterable[Figure]]
+"""A function that gives figures as they are now."""
+
+
+def metrics_page(sources: Sequence[Source]) -> Page:
+    """Return the page of all figures that `sources` give, and of what the system says of the process."""
+    registry = CollectorRegistry()
+    registry.register(_Figures(sources))
+    ProcessCollector(registry=registry)
+
+    def page(request: Request) -> Answer:
+        """Return the figures in the format that the caller asks for."""
+        if "application/openmetrics-text" in request.accept:
+            return Answer(200, generate_open_metrics(registry), OPEN_METRICS)  # type: ignore[no-untyped-call]
+        return Answer(200, generate_latest(registry), TEXT)
+
+    return page
+
+
+class _Figures(Collector):
+    """Gives Prometheus the figures in the order of METRICS. Nothing is kept between two requests."""
+
+    def __init__(self, sources: Sequence[Source]) -> None:
+        self._sources = sources
+
+    def collect(self) -> Iterator[Family]:
+        """Ask all sources, and yield a family for each metric that they know."""
+        found: dict[str, list[Figure]] = {}
+        for source in self._sources:
+            for figure in source():
+                found.setdefault(figure.name, []).append(figure)
+        for metric in METRICS:
+            figures = found.pop(metric.name, None)
+            if figures:
+                yield _family(metric, figures)
+        assert not found, f"figures of no metric: {', '.join(found)}"
+
+
+def _family(metric: Metric, figures: Iterable[Figure]) -> Family:
+    """Return the figures of one metric as Prometheus's library takes them."""
+    name, about, labels, unit = metric.name, metric.about, metric.labels, metric.unit
+    if metric.kind == "histogram":
+        histogram = HistogramMetricFamily(name, about, labels=labels, unit=unit)
+        for figure in figures:
+            value = figure.value
+            assert isinstance(value, Histogram), f"{name}: {value!r} is no histogram"
+            buckets = [("+Inf" if bound == inf else repr(bound), float(count)) for bound, count in value.cumulative()]
+            histogram.add_metric(figure.labels, buckets, value.total)
+        return histogram
+    make = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
+    family = make(name, about, labels=labels, unit=unit)
+    for figure in figures:
+        assert not isinstance(figure.value, Histogram), f"{name}: a histogram is no {metric.kind}"
+        family.add_metric(figure.labels, float(figure.value))
+    return family

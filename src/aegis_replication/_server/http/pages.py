@@ -1,0 +1,77 @@
+"""A node's pages for probes and people. Programs decide by the status code, and the body says why."""
+
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._server.http.answer import TEXT, Answer, Page, Request, as_json, error
+from aegis_replication._server.observability.rows import own_summary
+from aegis_replication._server.observability.versions import versions
+
+
+class Observed(Protocol):
+    """A node, as far as its pages are concerned. None of the calls changes anything or waits."""
+
+    id: NodeId
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the node was ever started."""
+
+    def liveness(self) -> Mapping[str, str]:
+        """Return by check what is wrong with the process, so that it should be started anew; "" for what isn't."""
+
+    def readiness(self) -> Mapping[str, str]:
+        """Return by check why clients are better served by another node; "" for what is well."""
+
+    def status(self) -> dict[str, Any]:
+        """Return what operators see of the node. To be called only after its start."""
+
+    def shard_overview(self) -> ShardOverview | None:
+        """Return the cluster's shards and moves; None unless the node leads a catalog."""
+
+
+def pages(node: Observed, metrics: Page) -> dict[str, Page]:
+    """Return the node's pages by path."""
+    return {
+        "/metrics": metrics,
+        "/livez": lambda request: _verdict(request, node.id, "alive", node.liveness()),
+        "/readyz": lambda request: _verdict(request, node.id, "ready", node.readiness()),
+        "/version": lambda request: as_json(versions()),
+        "/v1/status": lambda request: _status(node),
+    }
+
+
+def waiting_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
+    """Return the pages of a process whose node can't be made yet, for the reason `why`: alive, and not ready."""
+    return {
+        "/metrics": metrics,
+        "/livez": lambda request: _verdict(request, node, "alive", {}),
+        "/readyz": lambda request: _verdict(request, node, "ready", {"running": why}),
+        "/version": lambda request: as_json(versions()),
+        "/v1/status": lambda request: error(503, f"{node} {why}: see its log"),
+    }
+
+
+def _status(node: Observed) -> Answer:
+    """Return what operators see of the node, or 503 before its start."""
+    if not node.has_started:
+        return error(503, f"{node.id} has not started yet: ask again in a moment")
+    return as_json(own_summary(node.status(), node.shard_overview()))
+
+
+def _verdict(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> Answer:
+    """Return 200 if all checks are well, else 503 with the reasons."""
+    reasons = {name: why for name, why in checks.items() if why}
+    status = 503 if reasons else 200
+    if "verbose" in [each.partition("=")[0] for each in request.query.split("&")]:
+        return Answer(status, _in_lines(request.path, checks).encode(), TEXT)
+    return as_json({"node": node, what: not reasons, "reasons": reasons}, status)
+
+
+def _in_lines(path: str, checks: Mapping[str, str]) -> str:
+    """Return the checks in the form that Kubernetes's own programs use, which its tools can read."""
+    lines = [f"[-]{name} failed: {why}" if why else f"[+]{name} ok" for name, why in checks.items()]
+    verdict = "failed" if any(checks.values()) else "passed"
+    return "\n".join((*lines, f"{path.removeprefix('/')} check {verdict}", ""))

@@ -1,0 +1,195 @@
+"""A node's port for HTTP: it limits connections, and makes at most one answer in a turn of the event loop."""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
+
+from aegis_replication._base.forks import in_children
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.auth.rights import Rights
+from aegis_replication._server.http.answer import Answer, Page, Request, error
+from aegis_replication._server.http.connection import HttpConnection, HttpLimits
+from aegis_replication.transport.addresses import Address, is_loopback, parse_address
+from aegis_replication.transport.base import Origin
+from aegis_replication.transport.listening import Port, listen
+from aegis_replication.transport.reporting import Reporter
+from aegis_replication.transport.sockets import close_copy
+from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.tls_layer import with_tls
+
+log = logging.getLogger("aegis.node")
+
+
+_NO_PAGES: Final[Mapping[str, Page]] = {}
+_LIMITS: Final = HttpLimits()
+_NO_TLS: Final = error(400, "this port requires TLS: use https://")
+_NO_CERTIFICATE: Final = error(403, "this page requires a certificate: show one that `aegis cert client` has made")
+_NO_USER: Final = error(401, "show a user's token or certificate", ("WWW-Authenticate", "Bearer"))
+_PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
+
+
+class PageGuard(Protocol):
+    """A node's guard, as far as its pages are concerned."""
+
+    def identify(self, origin: Origin, digest: bytes) -> Rights | None:
+        """Return the rights of a caller whose token has `digest`; None for a stranger."""
+
+    def note_stranger(self, origin: Origin, digest: bytes) -> float:
+        """Count and log the request of a stranger, and return the seconds until it is refused."""
+
+
+class HttpPort:
+    """A node's port for HTTP: `pages` by path, for GET and HEAD.
+
+    While the port listens on loopback, it answers only requests for this machine's own names. Otherwise a page in a
+    browser could have its own name point to this machine, and read the answers.
+    """
+
+    def __init__(
+        self,
+        node: NodeId,
+        pages: Mapping[str, Page] = _NO_PAGES,
+        *,
+        listen: str,
+        limits: HttpLimits = _LIMITS,
+        setting: str = "http",
+        credentials: Credentials | None = None,
+    ) -> None:
+        """`setting` names the setting that holds `listen`, for errors."""
+        self.node, self.pages, self.limits = node, pages, limits
+        self._setting = setting
+        self.credentials = credentials
+        self.guard: Callable[[], PageGuard | None] = lambda: None  # None until there is a node to tell about
+        self.address = listen  # where it really listens, once started
+        self.connections: set[HttpConnection] = set()
+        self.requests: Counter[tuple[str, int]] = Counter()  # by path ("other" if there is no such page) and status
+        self.refused: Counter[str] = Counter()  # by reason: refused, garbage, late, stalled, surplus
+        self._failed: set[str] = set()  # the paths of pages whose failure was logged
+        self.report: Reporter
+        self._is_private = is_loopback(parse_address(listen, what=setting, any_port=True))
+        self._port: Port | None = None
+        self._turn: asyncio.Lock
+
+    async def start(self) -> None:
+        """Listen. Raises ConfigError when this node can't listen at its address."""
+        self.open()
+        accept = with_tls(self.accept, self.credentials, self._on_stranger, port="http")
+        self._port = await listen(accept, self.address, what=self._setting, backlog=128)
+        self.address = self._port.address
+
+    def open(self) -> None:
+        """Prepare to answer on the running event loop. `start` does this too."""
+        self.report = Reporter(f"node={self.node} port=http", asyncio.get_running_loop().time)
+        self._turn = asyncio.Lock()
+
+    async def stop(self) -> None:
+        """Close everything at once. Callers lose nothing but an answer."""
+        if self._port is not None:
+            self._port.close()
+            self._port = None
+        tasks = [connection.task for connection in self.connections]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def accept(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection."""
+        reader = asyncio.StreamReader(limit=self.limits.head_bytes)
+        return asyncio.StreamReaderProtocol(reader, self._on_connected)
+
+    def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve a new connection, or turn it away if there are too many in all, or from its address."""
+        in_children(writer.transport, close_copy)
+        connection = HttpConnection(self, reader, writer)
+        alike = sum(each.remote == connection.remote for each in self.connections)
+        surplus, limit = max(
+            (len(self.connections) - self.limits.connections, f"{self.limits.connections} connections here"),
+            (
+                alike - self.limits.connections_per_address,
+                f"{self.limits.connections_per_address} connections from you",
+            ),
+        )
+        if surplus >= 0:
+            self.count_refusal("surplus")
+            self.report.log_change("surplus", f"turned {connection.remote} away: {len(self.connections)} connections")
+        if surplus >= self.limits.surplus:
+            writer.transport.abort()
+            return
+        self.connections.add(connection)
+        if surplus >= 0:
+            reason = f"{self.node} has {limit}, its limit: close some, or come later"
+            connection.start(error(503, reason, ("Retry-After", "5")))
+        else:
+            connection.start(None)
+
+    def count_refusal(self, reason: str) -> None:
+        """Count a connection that is closed for `reason`."""
+        self.refused[reason] += 1
+
+    def _on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its TLS or its certificate."""
+        self.count_refusal("refused")
+        self.report.log_change("stranger", text)
+
+    def on_ended(self, connection: HttpConnection) -> None:
+        """Forget a connection."""
+        self.connections.discard(connection)
+
+    async def answer(self, request: Request) -> Answer:
+        """Return the answer to a request. Each is made in a turn of the event loop of its own."""
+        async with self._turn:
+            await asyncio.sleep(0)
+            answer, delay_seconds = self._answer(request)
+        if delay_seconds:
+            await asyncio.sleep(delay_seconds)
+        self.requests[request.path if request.path in self.pages else "other", answer.status] += 1
+        return answer
+
+    def _answer(self, request: Request) -> tuple[Answer, float]:
+        """Return as much of the answer as the caller may see, and for how many seconds it has to wait.
+
+        A stranger's probe gets the status alone. That shows whether a token is valid, so a wrong one is a failure.
+        """
+        guard, origin = self.guard(), Origin(request.address, request.certified, request.subject_error)
+        is_probe, delay_seconds = request.path in _PROBES, 0.0
+        if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
+            if not request.is_encrypted:
+                return _NO_TLS, 0.0
+            if not is_probe:
+                return error(403, request.subject_error) if request.subject_error else _NO_CERTIFICATE, 0.0
+        elif guard is None or guard.identify(origin, request.token_digest) is not None:
+            return self._find_page(request), 0.0
+        elif request.token_digest or not is_probe:
+            delay_seconds = guard.note_stranger(origin, request.token_digest)
+        return Answer(self._find_page(request).status, b"{}\n") if is_probe else _NO_USER, delay_seconds
+
+    def _find_page(self, request: Request) -> Answer:
+        """Return the page that is asked for, or why there is none."""
+        if request.method not in ("GET", "HEAD"):
+            return error(405, "everything here is read-only: use GET or HEAD", ("Allow", "GET, HEAD"))
+        if request.has_body:
+            return error(413, "no page here takes a body: leave it out")
+        if self._is_private and not _is_own_name(request.host):
+            return error(421, "this port is for this machine only: ask for it as localhost or by its address")
+        page = self.pages.get(request.path)
+        if page is None:
+            return error(404, f"there is no such page; there are {', '.join(self.pages)}")
+        try:
+            return page(request)
+        except Exception:  # a bug in a page must not end the node
+            if request.path not in self._failed:  # one log line is enough to find the bug
+                self._failed.add(request.path)
+                log.exception("node=%s port=http: the page %s failed", self.node, request.path)
+            return error(500, "this page failed; the node's log says why")
+
+
+def _is_own_name(host: str) -> bool:
+    """Return whether the header Host names this machine, or is missing, as clients of HTTP/1.0 may leave it out."""
+    name, colon, port = host.rpartition(":")
+    if not colon or not port.isdigit():
+        name = host
+    if name.startswith("[") and name.endswith("]"):
+        name = name[1:-1]
+    return not name or is_loopback(Address(name.lower(), 0))

@@ -1,0 +1,122 @@
+"""Joining a running cluster: a new node asks it to be added, until it is a member."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from aegis_replication._client.client import Client, TcpDialer
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.protocol.admin import MemberList
+from aegis_replication._server.node import Node
+from aegis_replication.errors import (
+    AegisError,
+    ChangePending,
+    IncompatibleVersion,
+    Retryable,
+    Unauthenticated,
+    WrongIdentity,
+)
+from aegis_replication.shard.catalog import CATALOG_VOTERS
+from aegis_replication.transport.kinds import TransportKind, dialed_by
+from aegis_replication.transport.tls import Tls, load_credentials
+
+log = logging.getLogger("aegis.node")
+
+ATTEMPT_SECONDS: Final = 5.0
+CONNECT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
+PAUSE_SECONDS: Final = 0.5
+REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
+
+_NEEDS_ADMIN: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
+
+
+async def join(
+    node: Node,
+    addresses: Sequence[str],
+    *,
+    as_voter: bool = True,
+    tls: Tls | None = None,
+    kind: TransportKind = "tcp",
+    login: Login | None = None,
+) -> None:
+    """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
+
+    The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
+    catalog has enough voters. A node that was removed waits until an operator adds it again.
+    A cluster with users asks for the node's certificate or an admin's `login`; after a removal, for the `login`.
+
+    Raises IncompatibleVersion if the cluster writes a newer format, and WrongIdentity if the node's directory holds a
+    cluster of its own: waiting helps in neither case. Other errors are logged once, and the node asks again: the
+    cluster may have no leader for a moment, or an operator may have to remove an earlier node of this name.
+    """
+    said = ""
+    held = node.replica().raft.configuration
+    if held.members == {node.id} and not (held.interventions or node.storage.identity.joins):
+        raise WrongIdentity(
+            f"{node.id}: its directory holds a cluster of its own, which can't become a part of another one: leave "
+            "--join out to go on with it, or give an empty directory"
+        )
+    if held.members and not _is_member(node):
+        log.warning(
+            "node=%s: its directory doesn't name it as a member: it hasn't caught up yet, or was removed. It doesn't "
+            "ask to be added again: run `aegis node add %s=%s`, or start it with an empty directory",
+            *(node.id, node.id, node.options.introduction.peer_address),
+        )
+        while not _is_member(node):
+            await _wait_member(node, REFUSED_PAUSE_SECONDS)
+    while not _is_member(node):
+        pause = PAUSE_SECONDS
+        try:
+            dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))
+            async with Client(dialer, addresses, login=login) as database:
+                members = await database.members(timeout=CONNECT_SECONDS)
+                _check_format(node, members)
+                await database.add_node(
+                    node.id,
+                    node.options.introduction.peer_address,
+                    voter=as_voter and is_vote_free(node, members),
+                    incarnation=node.storage.identity.incarnation,
+                    wait=False,
+                    timeout=ATTEMPT_SECONDS,
+                )
+        except IncompatibleVersion:
+            raise
+        except AegisError as error:
+            if not isinstance(error, Retryable | ChangePending):
+                pause = REFUSED_PAUSE_SECONDS
+            if str(error) != said:
+                said = str(error)
+                why = _NEEDS_ADMIN if isinstance(error, Unauthenticated) else error
+                log.warning("node=%s: not a member yet, asking again: %s", node.id, why)
+        await _wait_member(node, pause)
+    log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
+
+
+def is_vote_free(node: Node, members: MemberList) -> bool:
+    """Return whether `node` is to vote among `members`. A catalog has few voters; its learners hold shards, too."""
+    voting = [row.node for row in members.members if row.role in ("voter", "joining")]
+    return not node.storage.identity.is_sharded or node.id in voting or len(voting) < CATALOG_VOTERS
+
+
+def _check_format(node: Node, members: MemberList) -> None:
+    """Raise IncompatibleVersion if the cluster writes a format that `node` can't read."""
+    highest = node.options.config.format_highest
+    if members.format > highest:
+        raise IncompatibleVersion(
+            f"{node.id}: the cluster writes format {members.format}, this node may use formats up to {highest}: start "
+            "a program that knows it, and without a lower format_highest"
+        )
+
+
+def _is_member(node: Node) -> bool:
+    """Whether the node's own log names it as a member."""
+    return node.id in node.replica().raft.configuration.members
+
+
+async def _wait_member(node: Node, seconds: float) -> None:
+    """Wait until `node` is a member, at most for `seconds`."""
+    waited = 0.0
+    while waited < seconds and not _is_member(node):
+        await asyncio.sleep(0.05)
+        waited += 0.05

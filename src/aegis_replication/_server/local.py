@@ -1,0 +1,588 @@
+"""Databases inside a program: `open` and `restore`, and `LocalCluster` for tests and notebooks."""
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from random import Random, SystemRandom
+from types import TracebackType
+from typing import Any, Final, Self
+
+from aegis_replication._base.ids import CATALOG_GROUP, NodeId
+from aegis_replication._base.ids import node_id as make_node_id
+from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.arguments import TIMEOUT_SECONDS
+from aegis_replication._client.client import Client, TcpDialer
+from aegis_replication._client.rpc.calls import why_leaderless
+from aegis_replication._client.rpc.local_ports import LocalDialer
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._server.assembly import MachineLike
+from aegis_replication._server.assembly import make_node as make_node
+from aegis_replication._server.embedded import Addresses, EmbeddedNode, LocalPorts, raise_failure
+from aegis_replication._server.joining import is_vote_free
+from aegis_replication._server.node import Node
+from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.offline.restoring import Restored
+from aegis_replication._server.offline.restoring import restore as restore_backup
+from aegis_replication.config.sharding import shard_arguments
+from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.storage.directory import has_identity, read_identity
+from aegis_replication.storage.files import RealFiles
+from aegis_replication.transport.kinds import TransportKind, dialed_by
+from aegis_replication.transport.memory import MemoryNetwork
+from aegis_replication.transport.tls import Tls
+
+SIZE_MAX: Final = 9
+START_SECONDS: Final = 60.0  # for the first election; even a machine that is short of everything manages in that time
+
+
+def open(
+    path: str | os.PathLike[str] | None = None,
+    *,
+    node_id: int | str = "n1",
+    peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
+    listen: str = "",
+    advertise: str = "",
+    peer_listen: str = "",
+    peer_advertise: str = "",
+    http: str = "",
+    cluster: str = "aegis",
+    state_machine: MachineLike = None,
+    own_thread: bool = False,
+    transport: TransportKind = "tcp",
+    tls: Tls | None = None,
+    token: str = "",
+    insecure: bool = False,
+    joins: bool = False,
+    shards: int | Sharding | None = None,
+    host: str = "",
+    zone: str = "",
+    timeout: float = TIMEOUT_SECONDS,
+    **raft: Any,
+) -> "Database":
+    """Return a database inside this program: a node, and the client that is connected to it.
+
+        async with aegis.open("data") as db:
+            await db.put("greeting", "hello")
+
+    Without `path` it lives in memory, for as long as the block. With `path`, everything acknowledged is on disk in that
+    directory, and there again at the next start. Only one process at a time can use a directory.
+
+    Alone, the node needs no ports. To make it one of several:
+
+    * `node_id`: the node's name in its cluster; a number becomes text.
+    * `peers`: all nodes of the cluster, this one included, each with the "host:port" where the others connect, such as
+      `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they found the cluster the first time, and are
+      asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
+    * `listen`: the "host:port" where clients from elsewhere connect. Needed if `peers` have addresses.
+    * `cluster`: the cluster's name. Nodes and clients of another one are refused.
+    * `joins=True`: found no cluster, and wait until a running one adds this node (`add_node`, `replace_node`). `peers`
+      needs only this node's own address then.
+    * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
+    * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
+    * `token`: make the calls as this user. Without it they are an admin's; then, in a cluster with users, only `tls`
+      admits them at the nodes of other programs.
+    * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
+    * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
+    * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
+      where it listens, as behind the ports of a container.
+
+    To spread the keys of a new cluster over many Raft groups:
+
+    * `shards`: how many, or `Sharding(...)` with all settings; the same on all founders, and on a node that `joins`.
+      With a number, each shard has three replicas, or one on each node while there are fewer. At later starts the
+      directory decides.
+    * `host`, `zone`: where this node stands; the replicas of a shard are spread over both. `host` is this machine's
+      name unless given.
+
+    For every node:
+
+    * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
+      longer than an election timeout (150 ms) makes another node the leader.
+    * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
+    * `timeout`: seconds that a call may take which names no `timeout` itself.
+    * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
+
+    Raises ConfigError for settings that can't work; starting the database raises StorageError if the directory can't be
+    used.
+    """
+    name = make_node_id(node_id)
+    config = RaftConfig(node_id=name, peers=peers, **raft)
+    if config.addresses and config.peers and not listen:
+        raise ConfigError(
+            "listen is missing: beside peers on the network, say at which 'host:port' clients connect here"
+        )
+    is_alone = not config.peers
+    member = EmbeddedNode(
+        config,
+        path,
+        cluster=cluster,
+        state_machine=state_machine,
+        network=MemoryNetwork() if is_alone else None,
+        local_ports=LocalPorts() if is_alone else None,
+        addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
+        http=http,
+        transport=transport,
+        tls=tls,
+        insecure=insecure,
+        joins=joins,
+        shards=shard_arguments(shards, host, zone),
+    )
+    return Database(member, own_thread=own_thread, timeout=timeout, token=token)
+
+
+async def restore(
+    backup: str | os.PathLike[str],
+    path: str | os.PathLike[str],
+    *,
+    cluster: str,
+    node_id: int | str = "n1",
+    nodes: Iterable[int | str] = (),
+    same_cluster: bool = False,
+) -> Restored:
+    """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
+
+        await aegis.restore("orders.backup", "restored", cluster="orders-2")
+        async with aegis.open("restored", cluster="orders-2") as db:
+            print(await db.count())
+
+    The directory is the first node of a new cluster, which other nodes can join. Open it with the same `cluster` and
+    `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
+    are gone for good, `same_cluster=True` allows the old name.
+
+    The shards of a backup can be spread over several founders: make the same call for each of `nodes`, and open them
+    with each other as `peers`.
+
+    Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
+    backup is damaged. A cancellation takes effect after the restore has ended.
+    """
+    restoring = asyncio.to_thread(
+        restore_backup,
+        backup,
+        path,
+        cluster=cluster,
+        node=make_node_id(node_id),
+        now_ms=time.time_ns() // 1_000_000,
+        random=SystemRandom(),
+        nodes=nodes,
+        same_cluster=same_cluster,
+    )
+    return await uninterrupted(restoring)
+
+
+class Database(Client):
+    """A node inside this program, and the client that is connected to it. `open` makes one.
+
+    It has all calls of Client. If the node stops by itself, for instance because its disk failed, all calls raise
+    NodeFailed at once, and so does the end of `async with`.
+    """
+
+    def __init__(
+        self, member: EmbeddedNode, *, own_thread: bool = False, timeout: float = TIMEOUT_SECONDS, token: str = ""
+    ) -> None:
+        raft = member.raft
+        endpoints = [member.id] if raft.addresses else [member.id, *raft.peers]
+        login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
+        super().__init__(
+            LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials, kind=dialed_by(member.kind))),
+            endpoints,
+            login=login,
+            timeout=timeout,
+        )
+        self._refuse(_not_started)
+        self._member = member
+        self._member.on_failed = self._on_node_failed
+        self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
+        self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet
+        self._ended: asyncio.Future[NodeFailed | None]  # set when the node has ended; made by `start`
+        self._is_closed = False
+        self._lifecycle = LifecycleLock()
+
+    @property
+    def node(self) -> Node:
+        """The node itself, such as for `db.node.is_leader`. With own_thread, only read from it."""
+        return self._member.node
+
+    @property
+    def http_address(self) -> str:
+        """The "host:port" where probes and Prometheus find the node's pages; "" unless `http` was given."""
+        port = self._member.http_port
+        return "" if port is None else port.address
+
+    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
+        """Return the events of the node from now on: values of aegis_replication.events.
+
+            async for event in db.events():
+                if isinstance(event, LeadershipGained):
+                    print("leads in term", event.term)
+
+        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Leaders,
+        members and snapshots of single shards are told only with `shards=True`. Raises ConfigError before the first
+        start.
+        """
+        return self.node.events(buffer=buffer, shards=shards)
+
+    async def wait_failed(self) -> NodeFailed | None:
+        """Wait until the node ends; return the error if it ended by itself, or None if the database was closed."""
+        if self._loop is None:
+            raise _not_started()
+        return await asyncio.shield(self._ended)
+
+    async def start(self) -> Self:
+        """Start the node, and return the database; `async with` does this.
+
+        Raises StorageError if the directory can't be used, and ConfigError for settings that can't work or a database
+        that runs already or was closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
+        """
+        async with self._lifecycle.held():
+            if self._is_closed:
+                raise ConfigError("this database was closed: call open() for another one")
+            if self._member.is_running:
+                raise ConfigError(f"node {self._member.id} runs already: use either start() or a with block, once")
+            loop = asyncio.get_running_loop()
+            if self._loop is not loop or self._ended.done():
+                self._loop, self._ended = loop, loop.create_future()
+            await self._start_node()
+            self._refuse(None)
+            if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
+                self._fail(failure)
+        return self
+
+    async def _start_node(self) -> None:
+        """Start the node, on its own thread if it has one."""
+        if self._thread is None:
+            await self._member.start()
+            return
+        if not self._thread.is_alive:
+            self._thread.start()
+        try:
+            await self._thread.run(self._member.start())
+        except BaseException:  # a cancellation may arrive here after the node has started there
+            await uninterrupted(self._stop_node())
+            raise
+
+    def _on_node_failed(self, error: NodeFailed) -> None:
+        """Fail all calls, on the event loop on which they wait. This is called on the node's own loop."""
+        assert self._loop is not None, "a node failed that was never started"
+        with contextlib.suppress(RuntimeError):  # the calls' loop has ended, and none of them waits
+            self._loop.call_soon_threadsafe(self._fail, error)
+
+    def _fail(self, error: NodeFailed) -> None:
+        """Fail all calls with a copy of `error`, and wake `wait_failed`."""
+        self._refuse(partial(_copy, error))
+        if not self._ended.done():
+            self._ended.set_result(error)
+
+    async def close(self) -> None:
+        """Close the client and stop the node; `async with` does this. Everything acknowledged is on the node's disk.
+
+        A cancellation takes effect after the directory and the ports are released.
+        """
+        self._is_closed = True
+        await self._lifecycle.finish(self._shut_down)
+
+    async def _shut_down(self) -> None:
+        """Close the client, stop the node, and wake `wait_failed`."""
+        is_over = self._loop is not None and self._loop.is_closed()  # such as that of an earlier asyncio.run
+        try:
+            if not is_over:
+                await super().close()
+        finally:
+            await self._stop_node()
+        if self._loop is not None and not is_over and not self._ended.done():
+            self._ended.set_result(None)
+
+    async def _stop_node(self) -> None:
+        """Stop the node, and its own thread if it has one."""
+        if self._thread is None:
+            await self._member.stop()
+        elif self._thread.is_alive:
+            try:
+                await self._thread.run(self._member.stop())
+            finally:
+                self._thread.stop()
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        failure = self._member.failure
+        await self.close()
+        raise_failure(failure, error)
+
+
+def _not_started() -> Unavailable:
+    """Return the error of calls before `start`."""
+    return Unavailable("this database isn't started: use it in `async with open(...) as db`, or call start()")
+
+
+def _copy(error: NodeFailed) -> NodeFailed:
+    """Return a copy of `error` for one more call, since each call adds a traceback of its own."""
+    copy = NodeFailed(*error.args)
+    copy.__cause__ = error.__cause__
+    return copy
+
+
+class LocalCluster:
+    """A cluster of real nodes inside this program, for tests and notebooks.
+
+        async with aegis.LocalCluster(3) as cluster:
+            db = cluster.client()
+            await db.put("k", "1")
+            await cluster.kill(await cluster.wait_leader())
+            await db.put("k", "2")  # another node leads now
+
+    The nodes are called n1, n2 and so on, and are connected in memory. When the block begins, they have a leader.
+
+    * `size`: 1 to 9 nodes that found the cluster; `add_node` starts more.
+    * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
+      `kill`.
+    * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes stand on the hosts h1,
+      h2 and so on, and `leader` is that of the catalog.
+    * `timeout`: seconds that a call of its clients may take which names no `timeout` itself.
+    * `seed`: draw the same election timeouts each time.
+    * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
+    """
+
+    def __init__(
+        self,
+        size: int = 3,
+        *,
+        directory: str | os.PathLike[str] | None = None,
+        state_machine: MachineLike = None,
+        shards: int | Sharding | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        seed: int | None = None,
+        **raft: Any,
+    ) -> None:
+        if size not in range(1, SIZE_MAX + 1):
+            raise InvalidArgument(f"size = {size!r}: give 1 to {SIZE_MAX} nodes, such as 3")
+        self.timeout = timeout
+        self._lifecycle = LifecycleLock()
+        self._network = MemoryNetwork()
+        self._local_ports = LocalPorts()
+        self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
+        self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
+        self._directory, self._state_machine, self._raft = directory, state_machine, raft
+        self._random = Random(seed)
+        self._founders = [f"n{number}" for number in range(1, size + 1)]
+        self._members: dict[NodeId, EmbeddedNode] = {}
+        for _ in range(size):
+            self._make_member(shards)
+        while directory is not None and _has_joined(Path(directory) / f"n{len(self._members) + 1}"):
+            self._make_member(shards)
+
+    def _make_member(self, shards: int | Sharding | None) -> NodeId:
+        """Make the node with the next number, without starting it, and return its name."""
+        number = len(self._members) + 1
+        name = f"n{number}"
+        self._members[name] = EmbeddedNode(
+            RaftConfig(node_id=name, peers=self._founders, **self._raft),
+            None if self._directory is None else Path(self._directory) / name,
+            cluster="local",
+            state_machine=self._state_machine,
+            network=self._network,
+            local_ports=self._local_ports,
+            joins=name not in self._founders,
+            shards=shard_arguments(shards, f"h{number}", ""),
+            random=Random(self._random.getrandbits(64)),
+        )
+        return name
+
+    # --- life ---
+
+    async def __aenter__(self) -> Self:
+        try:
+            async with self._lifecycle.held():
+                for name in self._members:
+                    await self.start(name)
+                await self.wait_leader(timeout=max(self.timeout, START_SECONDS))
+                await self._wait_shard_leaders(max(self.timeout, START_SECONDS))
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close all clients and stop all nodes. A cancellation takes effect afterwards."""
+        await self._lifecycle.finish(self._shut_down)
+
+    async def _shut_down(self) -> None:
+        """Close all clients, then stop all nodes, even if some of these steps fail."""
+        async with contextlib.AsyncExitStack() as steps:  # runs them in reverse order
+            for name in reversed(self._members):
+                steps.push_async_callback(self.stop, name)
+            for client in self._clients:
+                steps.push_async_callback(client.close)
+
+    # --- its parts ---
+
+    def client(self, *, timeout: float | None = None, token: str = "") -> Client:
+        """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier.
+
+        With `token` it acts as that user; without one it may do everything.
+        """
+
+        async def forget() -> None:
+            del self._clients[client]
+
+        seconds = self.timeout if timeout is None else timeout
+        client = Client(
+            LocalDialer(self._local_ports),
+            self._members,
+            timeout=seconds,
+            login=Login(token, insecure=True),
+            on_close=forget,
+        )
+        self._clients[client] = None
+        return client
+
+    @property
+    def nodes(self) -> dict[NodeId, Node]:
+        """The nodes that run now, by name."""
+        return {name: member.node for name, member in self._members.items() if member.is_running}
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The name of the leader, or None while there is none. `wait_leader` waits for one."""
+        leading = [node for node in self.nodes.values() if node.is_leader]
+        return max(leading, key=lambda node: node.replica().raft.term).id if leading else None
+
+    async def wait_leader(self, *, timeout: float | None = None) -> NodeId:
+        """Wait until a majority follows a leader, and return the leader's name.
+
+        Raises Unavailable, with the reason, after `timeout` seconds; without one, after the cluster's own.
+        """
+        try:
+            async with asyncio.timeout(self.timeout if timeout is None else timeout):
+                while True:
+                    self._changed.clear()
+                    leader = self.leader
+                    if leader is not None and self._has_majority(leader):
+                        return leader
+                    await self._changed.wait()
+        except TimeoutError:
+            said = [f"{name} {why_leaderless(node.status())}" for name, node in self.nodes.items() if not node.leader]
+            nodes = ", ".join(self.nodes) or "no running node"
+            raise Unavailable(f"no leader among {nodes}" + "".join(f"; {each}" for each in said)) from None
+
+    def _has_majority(self, leader: NodeId) -> bool:
+        """Return whether most voters, `leader` included, follow it in its term."""
+        raft = self.nodes[leader].replica().raft
+        voters = [node for name, node in self.nodes.items() if name in raft.configuration.voters]
+        following = sum(node.leader == leader and node.replica().raft.term == raft.term for node in voters)
+        return 2 * following > len(raft.configuration.voters)
+
+    def _shard_count(self) -> int | None:
+        """Return how many shards the running nodes know; 0 while they are founded, None if the cluster has none."""
+        engines = [node.engine for node in self.nodes.values()]
+        return max((len(each.catalog.placements) for each in engines if isinstance(each, ShardedEngine)), default=None)
+
+    async def _wait_shard_leaders(self, seconds: float) -> None:
+        """Wait until each shard has a leader, if there are shards. Raises Unavailable after `seconds`."""
+        try:
+            async with asyncio.timeout(seconds):
+                while (count := self._shard_count()) is not None:
+                    self._changed.clear()
+                    replicas = [each for node in self.nodes.values() for each in node.engine.replicas.values()]
+                    if 0 < count == len({each.group for each in replicas if each.raft.is_leader} - {CATALOG_GROUP}):
+                        return
+                    await self._changed.wait()
+        except TimeoutError:
+            raise Unavailable(f"not all shards have a leader after {seconds:g} s: see the log 'aegis.node'") from None
+
+    async def add_node(self) -> NodeId:
+        """Start one more node, and return its name when it is a member. Shards move to it afterwards, by themselves.
+
+            name = await cluster.add_node()  # "n4"
+
+        Raises what `Client.add_node` raises.
+        """
+        async with self.client() as db:
+            members = await db.members()
+            node = await self.start(self._make_member(self._shard_count()))
+            # A member needs an address. Nobody dials this one: the network in memory finds nodes by name.
+            await db.add_node(node.id, f"{node.id}.invalid:1", voter=is_vote_free(node, members))
+        return node.id
+
+    # --- faults ---
+
+    async def start(self, node: NodeId) -> Node:
+        """Start a node that was stopped or killed, with the data that it had, and return it."""
+        member = self._member(node)
+        member.checks_peers = len(self._members) == len(self._founders)
+        started = await member.start()
+        configuration = started.replica().raft.configuration
+        founders = configuration.founders or configuration.voters
+        if founders and set(founders) != set(self._founders):
+            await member.stop()
+            raise WrongIdentity(
+                f"size = {len(self._founders)}: the cluster in this directory began with {len(founders)} nodes "
+                f"({', '.join(founders)}): give that size, or another directory"
+            )
+        started.observe(lambda change: self._changed.set())
+        self._changed.set()
+        return started
+
+    async def stop(self, node: NodeId) -> None:
+        """Stop a node in good order. If it leads, the others elect another leader after an election timeout."""
+        try:
+            await self._member(node).stop()
+        finally:
+            self._changed.set()
+
+    async def kill(self, node: NodeId) -> None:
+        """End a node at once, as `kill -9` does. Everything acknowledged is on its disk."""
+        try:
+            await self._member(node).kill()
+        finally:
+            self._changed.set()
+
+    def partition(self, *sides: Iterable[NodeId]) -> None:
+        """Cut all connections between groups of nodes; `heal` restores them.
+
+            cluster.partition(["n1"])  # n1 alone, and all others together
+
+        Nodes that aren't named form one more group. Clients still reach all nodes.
+        """
+        placed = [[self._member(name).id for name in side] for side in sides]
+        placed.append([name for name in self._members if not any(name in side for side in placed)])
+        self._network.heal()
+        for position, side in enumerate(placed):
+            for other in placed[position + 1 :]:
+                for source in side:
+                    for target in other:
+                        self._network.cut(source, target)
+
+    def heal(self) -> None:
+        """Restore all connections that `partition` has cut."""
+        self._network.heal()
+
+    def _member(self, node: NodeId) -> EmbeddedNode:
+        """Return the node of this name, running or not. Raises InvalidArgument if there is none."""
+        member = self._members.get(node)
+        if member is None:
+            raise InvalidArgument(f"there is no node {node!r} here, only {', '.join(self._members)}")
+        return member
+
+
+def _has_joined(path: Path) -> bool:
+    """Return whether `path` is the data directory of a node that was added to its cluster."""
+    identity = read_identity(RealFiles(), str(path)) if has_identity(path) else None
+    return identity is not None and identity.joins

@@ -1,0 +1,94 @@
+"""How a node gives snapshots to clients that make backups.
+
+They get one chunk for each request, from a file that is kept until they are done.
+"""
+
+import asyncio
+from math import inf
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import DiskFailed, ProtocolError
+from aegis_replication.log import EntryId
+from aegis_replication.storage.base import SnapshotHold, Storage
+
+CHUNK_BYTES: Final = 256 * 1024
+HOLDS_MAX: Final = 4  # snapshots kept for backups: each takes disk space even when a newer one has replaced it
+IDLE_SECONDS: Final = 60.0  # without a request, until a snapshot is no longer kept
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Held:
+    """A snapshot that is kept for backups, and when it was last asked for."""
+
+    __slots__ = ("file", "used_at")
+
+    def __init__(self, file: SnapshotHold, used_at: float) -> None:
+        self.file, self.used_at = file, used_at  # the time in seconds, on the node's clock
+
+
+class BackupWork:
+    """Answers requests for a snapshot's bytes. The client sets the pace: it gets one chunk for each request."""
+
+    def __init__(self, storage: Storage, loop: asyncio.AbstractEventLoop) -> None:
+        self._storage, self._loop = storage, loop
+        self._origin = (storage.identity.cluster, storage.identity.node)  # told with each chunk
+        self._held: dict[tuple[GroupId, EntryId], _Held] = {}  # in the order of their last use
+        self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
+
+    def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
+        """Return the reply packet to a request for a chunk of a snapshot.
+
+        Its result is [size of the file, the bytes from the requested offset on, cluster, node]. The size is 0 if this
+        node doesn't have the snapshot, or if that ends behind entry `index_max`.
+        """
+        try:
+            snapshot, offset = wire.decode_backup_read(body)
+            file = self._keep(group, snapshot) if snapshot.index <= index_max else None
+            found = (0, b"") if file is None else (file.size, file.read(offset, CHUNK_BYTES))
+        except ProtocolError as error:
+            return wire.encode_reply(request, wire.INVALID, _encode(str(error)))
+        except (DiskFailed, OSError) as error:
+            return wire.encode_reply(request, wire.DROPPED, _encode(str(error)))
+        return wire.encode_reply(request, wire.OK, _encode((*found, *self._origin)))
+
+    def _keep(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
+        """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
+        held = self._held.pop((group, snapshot), None)
+        if held is None:
+            file = self._storage.snapshots.hold(group, snapshot)
+            if file is None:
+                return None
+            held = _Held(file, 0.0)
+            if len(self._held) >= HOLDS_MAX:
+                self._release(next(iter(self._held)))
+        held.used_at = now_seconds()
+        self._held[group, snapshot] = held
+        if self._timer is None:
+            self._timer = self._loop.call_later(IDLE_SECONDS, self._release_idle)
+        return held.file
+
+    def _release_idle(self) -> None:
+        """Release the snapshots that nobody has asked for lately."""
+        self._timer = None
+        idle_since = now_seconds() - IDLE_SECONDS
+        for key in [key for key, held in self._held.items() if held.used_at <= idle_since]:
+            self._release(key)
+        if self._held:
+            self._timer = self._loop.call_later(IDLE_SECONDS / 2, self._release_idle)
+
+    def _release(self, key: tuple[GroupId, EntryId]) -> None:
+        """Keep a snapshot no longer: its file goes as soon as a newer one has replaced it."""
+        self._held.pop(key).file.close()
+
+    def stop(self) -> None:
+        """Release all snapshots."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for key in list(self._held):
+            self._release(key)

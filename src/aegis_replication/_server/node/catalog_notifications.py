@@ -1,0 +1,45 @@
+"""What the catalog means for this node: settings of its own that don't count, and the end of its decommissioning."""
+
+import logging
+from typing import Final
+
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication.config.sharding import ShardSettings
+
+log = logging.getLogger("aegis.node")
+
+DECOMMISSIONED: Final = "is decommissioned: its shards are on other nodes. Stop it; its directory can be deleted"
+
+STAYS_UNSHARDED: Final = (
+    "its cluster began without shards and stays so: the settings for shards have no effect. To shard the data, begin "
+    "a new cluster, and fill it by `aegis export` and `aegis import`"
+)
+
+
+class CatalogNews:
+    """Logs each piece of news once. The node calls `check` after each turn."""
+
+    __slots__ = ("_engine", "_has_compared", "_settings", "_was_decommissioned")
+
+    def __init__(self, engine: ShardedEngine, settings: ShardSettings) -> None:
+        self._engine, self._settings = engine, settings
+        self._has_compared = self._was_decommissioned = False
+
+    def check(self) -> None:
+        """Compare the node's settings with the first catalog that it knows, and say when the node is decommissioned."""
+        engine = self._engine
+        if not self._has_compared and engine.catalog.revision:
+            self._has_compared = True
+            for difference in self._settings.differences(engine.catalog.sharding):
+                log.warning("node=%s: %s", engine.node, difference)
+        if not self._was_decommissioned and is_decommissioned(engine):
+            self._was_decommissioned = True
+            log.warning("node=%s: %s", engine.node, DECOMMISSIONED)
+
+
+def is_decommissioned(engine: ShardedEngine) -> bool:
+    """Return whether the node was to leave, has handed over all its replicas, and is no member any more."""
+    row = engine.catalog.nodes.get(engine.node)
+    if row is None or row.wanted != "leaving":
+        return False
+    return engine.node not in engine.home.raft.configuration.members and not engine.catalog.held_by(engine.node)

@@ -1,0 +1,176 @@
+"""The guard of a node: it finds out which user is behind a connection, and lets pass only what that user may do."""
+
+import asyncio
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from aegis_replication._base.ids import CATALOG_GROUP, ConnectionNumber, GroupId
+from aegis_replication._core.auth.permissions import Permissions
+from aegis_replication._core.auth.rights import NodeRights, Rights
+from aegis_replication._core.auth.rules import CLUSTER_ADMIN, decode_rules, digest_of
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Reply, reply_with
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._server.node.audit import AUDITED_KINDS, Audit
+from aegis_replication._server.node.client_ports import origin_of, reply_all
+from aegis_replication._server.node.failures import Failures
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.transport.base import IN_PROGRAM, ClientPort, Origin
+from aegis_replication.transport.reporting import quoted
+
+WRONG_TOKENS_MAX: Final = 3
+"""How many unknown tokens one connection may show. Further ones aren't looked at."""
+
+NOT_ADMITTED: Final = (
+    "not admitted: show the token (AEGIS_TOKEN, --token-file, token=) or the certificate of one of this cluster's users"
+)
+"""The refusal of a stranger. It does not reveal which users or tokens exist."""
+
+# No user can have these names.
+_ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
+_PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
+_RESCUER: Final = Rights("(rescue)", [CLUSTER_ADMIN])
+
+
+class _Visitor:
+    """The caller behind one connection."""
+
+    __slots__ = ("delayed", "digest", "origin", "rights", "wrong_tokens")
+
+    def __init__(self, origin: Origin) -> None:
+        self.origin = origin
+        self.digest = b""  # of the token that it has shown last
+        self.rights: Rights | None = None  # None: a stranger
+        self.wrong_tokens = 0
+        self.delayed: list[Reply] = []  # refusals that wait. They count as requests in flight, which ports limit
+
+
+class Guard:
+    """Authenticates and authorises the clients of one node, by the rules in the configuration of `home`.
+
+    The token with the digest `rescue_digest` counts as that of an admin.
+    """
+
+    def __init__(self, home: Replica, client_ports: Sequence[ClientPort], rescue_digest: bytes) -> None:
+        self._raft, self._client_ports = home.raft, client_ports
+        self._loop = asyncio.get_running_loop()
+        is_sharded = home.group == CATALOG_GROUP
+        has_keys = is_sharded or home.programs.kind == KEYS_AND_VALUES
+        self._permissions = Permissions(has_keys=has_keys, is_sharded=is_sharded)
+        self._rescue = {rescue_digest: _RESCUER} if rescue_digest else {}
+        self.audit = Audit(home.node)
+        self.failures = Failures(home.node, self._loop.time)
+        self._configuration = Configuration()
+        self.users: dict[str, Rights] = {}
+        self._by_digest: dict[bytes, Rights] = {}
+        self._visitors: dict[ConnectionNumber, _Visitor] = {}
+        self.follow_rules()
+
+    def follow_rules(self) -> bool:
+        """Apply the current rules and members, also to open connections. Returns whether rights may have ended."""
+        now = self._raft.configuration
+        if now is self._configuration:
+            return False
+        before, self._configuration = self._configuration, now
+        if not (now.access or before.access):
+            return False
+        accounts = decode_rules(now.access).accounts
+        self.users = {name: Rights(name, account.roles) for name, account in accounts.items()}
+        self._by_digest = {digest: self.users[name] for name, each in accounts.items() for digest in each.digests}
+        self._by_digest |= self._rescue
+        for visitor in self._visitors.values():
+            visitor.rights = self.identify(visitor.origin, visitor.digest)
+        return now.access != before.access or bool(before.members - now.members)
+
+    def identify(self, origin: Origin, digest: bytes) -> Rights | None:
+        """Return the rights of a caller; None for a stranger. A token goes before a certificate."""
+        if not self.users:
+            return _ANYBODY
+        if digest:
+            return self._by_digest.get(digest)  # its duration depends on a digest, which tells nothing of any token
+        if origin is IN_PROGRAM:
+            return _PROGRAM
+        if origin.certified is None:
+            return None
+        if origin.certified.role == "node":
+            return NodeRights(origin.certified.name, self._configuration)
+        return self.users.get(origin.certified.name)
+
+    def admit(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> list[wire.Request]:
+        """Return the requests that may be carried out, and answer the others."""
+        visitor = self._visitors.get(connection) or self._meet(connection)
+        check, admitted = self._permissions.check, []
+        for request in requests:
+            kind, _, number, body = request
+            if kind == wire.LOGIN:
+                self._log_in(visitor, body)
+            rights, caller = visitor.rights, (connection, number)
+            if rights is None:
+                seconds = self.note_stranger(visitor.origin, visitor.digest)
+                why = f"{NOT_ADMITTED}; {visitor.origin.subject_error}".removesuffix("; ")
+                self._delay(visitor, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
+            elif kind == wire.LOGIN:
+                reply_all(self._client_ports, [reply_with(caller, wire.OK, rights.user)])
+            elif (objection := check(rights, kind, body)) is None:
+                admitted.append(request)
+                if kind in AUDITED_KINDS:
+                    self.audit.on_request(connection, request, rights.user, visitor.origin.address)
+            elif objection.is_failure:
+                label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
+                why = f"user {rights.user} lacks a role for {label}"
+                seconds = self.failures.note("denied", visitor.origin.address, why)
+                self._delay(visitor, reply_with(caller, objection.status, objection.detail), seconds)
+            else:
+                reply_all(self._client_ports, [reply_with(caller, objection.status, objection.detail)])
+        return admitted
+
+    def guarded_index(self, group: GroupId) -> float:
+        """Return the last entry of `group` whose snapshot clients may read.
+
+        A node that joins or lags gets a snapshot's file before the rules that protect it.
+        """
+        raft = self._raft
+        if raft.node not in raft.configuration.members:
+            return 0
+        return raft.log.committed if group == raft.group else inf
+
+    def forget(self, connection: ConnectionNumber) -> None:
+        """Forget a connection that has ended."""
+        if visitor := self._visitors.pop(connection, None):
+            visitor.delayed.clear()
+
+    def _meet(self, connection: ConnectionNumber) -> _Visitor:
+        """Return the visitor behind a new connection."""
+        visitor = self._visitors[connection] = _Visitor(origin_of(self._client_ports, connection))
+        visitor.rights = self.identify(visitor.origin, b"")
+        return visitor
+
+    def _log_in(self, visitor: _Visitor, token: bytes) -> None:
+        """Judge a visitor by `token` from now on; without one, by its connection."""
+        if visitor.wrong_tokens < WRONG_TOKENS_MAX:
+            visitor.digest = token and digest_of(token)
+            visitor.rights = self.identify(visitor.origin, visitor.digest)
+            visitor.wrong_tokens += visitor.rights is None
+
+    def note_stranger(self, origin: Origin, digest: bytes) -> float:
+        """Count and log the request of a stranger, and return the seconds until it is refused."""
+        if digest:
+            why = "its token is unknown or revoked"
+        elif origin.certified is not None:
+            why = f"its certificate names {quoted(origin.certified.name)}, who is no user"
+        else:
+            why = origin.subject_error or "it shows neither token nor certificate"
+        return self.failures.note("unauthenticated", origin.address, why)
+
+    def _delay(self, visitor: _Visitor, refusal: Reply, seconds: float) -> None:
+        """Send a refusal after `seconds`, or together with those that wait already."""
+        if not visitor.delayed:
+            self._loop.call_later(seconds, self._send_delayed, visitor)
+        visitor.delayed.append(refusal)
+
+    def _send_delayed(self, visitor: _Visitor) -> None:
+        """Send the refusals that have waited."""
+        refusals, visitor.delayed = visitor.delayed, []
+        reply_all(self._client_ports, refusals)

@@ -1,0 +1,178 @@
+"""How a node writes and flushes its log without holding up the event loop.
+
+While the disk is quick, a write is flushed inline, within `LogWork.write`. Otherwise it is flushed aside, by a helper
+process, and its end is reported later. Once the log is quiet, a mark record shows that the last batch was flushed.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+from aegis_replication._base.clock import now_seconds
+from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication.errors import DiskFailed
+from aegis_replication.log import LogWrite
+from aegis_replication.storage.backlog import Backlog
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.flush import Flusher
+
+log = logging.getLogger("aegis.node")
+
+_PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
+_FULL_PAUSE_SECONDS = 0.5  # until a full disk is checked again
+
+
+class LogWork:
+    """Writes, flushes, marks and maintains the log of a running node.
+
+    * `on_flushed(writes)` is called for writes that were still to be flushed when `write` returned, in their order.
+    * `on_failed(error)` is called once if the disk fails. Nothing is written after that.
+    * `on_room(event)` is called when the disk becomes full, and when it has room again. Writes that found no room wait
+      here and are written then.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        quiet_ms: float,
+        stall_ms: float,
+        on_flushed: Callable[[Sequence[LogWrite]], None],
+        on_failed: Callable[[BaseException], None],
+        on_room: Callable[[RoomChanged], None],
+    ) -> None:
+        self._storage, self._loop = storage, loop
+        self._flusher = Flusher(storage, loop, stall_ms=stall_ms)
+        self._quiet_seconds = quiet_ms / 1000.0
+        self._on_flushed, self._on_failed, self._on_room = on_flushed, on_failed, on_room
+        self._backlog = Backlog(storage, self._write)
+        self._last_write_at = now_seconds()
+        # Whether the last record is a mark. A recovered log may end without one.
+        self._is_marked = False
+        self._is_maintenance_scheduled = False
+        self._is_open = True
+        # What is being flushed aside; None while no such flush is under way. It may be empty: a mark alone.
+        self._flushing: Sequence[LogWrite] | None = None
+        # What was written since that flush began. The next one covers it.
+        self._unflushed: list[LogWrite] = []
+
+    def write(self, writes: Sequence[LogWrite]) -> bool:
+        """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
+        self._is_marked = False
+        self._schedule_maintenance()
+        try:
+            return self._backlog.write(writes)
+        finally:
+            self._report_room()
+
+    def _write(self, writes: Sequence[LogWrite]) -> bool:
+        """Write to the storage, for the backlog: at once, or when there is room. Returns whether all is flushed."""
+        self._last_write_at = now_seconds()  # not the time of `write`: the writes may have waited for room since
+        if self._flusher.is_inline and self._flushing is None:
+            self._storage.write(writes, durable=True)
+            self._flusher.count_inline_flush((now_seconds() - self._last_write_at) * 1000.0)
+            return True
+        self._storage.write(writes, durable=False)
+        self._unflushed.extend(writes)
+        if self._flushing is None:
+            self._flush_aside()
+        return False
+
+    def _report_room(self) -> None:
+        """Report, to the log and to `on_room`, if the room on a full disk has changed since the last report."""
+        was_full = self._backlog.is_full
+        news = self._backlog.room_change()
+        if news is None:
+            return
+        room_bytes, why_full = news
+        if why_full and not was_full:
+            log.warning(
+                "node=%s: %s; until then it refuses writes. While it leads, reads go on; a follower falls behind, and "
+                "answers only reads that may be old",
+                self._storage.identity.node,
+                why_full,
+            )
+        elif not why_full:
+            log.info("node=%s: the disk has room again: writes go on", self._storage.identity.node)
+        self._on_room(RoomChanged(room_bytes, why_full))
+
+    def _flush_aside(self) -> None:
+        """Begin to flush all that was written so far, beside the event loop."""
+        self._flushing, self._unflushed = self._unflushed, []
+        self._flusher.start(self._on_flush_ended)
+
+    def _on_flush_ended(self, error: DiskFailed | None) -> None:
+        """Report what a flush aside has made durable, after beginning the next one if more was written meanwhile."""
+        if not self._is_open:
+            return
+        if error is not None:
+            self._on_failed(error)
+            return
+        flushed, self._flushing = self._flushing, None
+        if self._unflushed:
+            self._flush_aside()
+        self._schedule_maintenance()  # segments may have waited for this flush
+        if flushed:
+            self._on_flushed(flushed)
+
+    # --- when the log is quiet ---
+
+    @property
+    def mark_due(self) -> float:
+        """When `mark_when_quiet` will have a mark to write, in seconds on the node's clock; infinity if it has none.
+
+        While a flush is under way aside, no mark is due, however long that takes. A timer would fire again and again
+        for nothing.
+        """
+        is_busy = self._flushing is not None or self._backlog
+        return float("inf") if self._is_marked or is_busy else self._last_write_at + self._quiet_seconds
+
+    @property
+    def flush_seconds(self) -> float:
+        """For how long the flush that is under way aside has taken so far; 0 if there is none."""
+        return self._flusher.waiting_seconds
+
+    def mark_when_quiet(self) -> None:
+        """Write a mark record if the log has been quiet for long enough. Raises DiskFailed.
+
+        It shows a later process that the last batch was flushed.
+        """
+        if self._flushing is None and now_seconds() >= self.mark_due:
+            self._is_marked = True
+            if not self._backlog.mark(durable=self._flusher.is_inline):  # no room: a mark follows the next write
+                self._schedule_maintenance()
+                self._report_room()
+            elif not self._flusher.is_inline:
+                self._flush_aside()  # a slow disk must not hold up the event loop for a mark either
+
+    def _schedule_maintenance(self) -> None:
+        """Have `_maintain` run in the next iteration of the event loop, unless it is scheduled already."""
+        if not self._is_maintenance_scheduled:
+            self._is_maintenance_scheduled = True
+            self._loop.call_soon(self._maintain)
+
+    def _maintain(self) -> None:
+        """Take one step of the storage's maintenance, and write what waits for room. Schedules the next step."""
+        self._is_maintenance_scheduled = False
+        if not self._is_open:
+            return
+        try:
+            pause = _PAUSE_SECONDS if self._storage.maintain() else 0.0
+            for writes, is_durable in self._backlog.retry():
+                if is_durable:
+                    self._on_flushed(writes)
+            self._report_room()
+        except Exception as error:
+            self._on_failed(error)
+            return
+        if not pause and (self._backlog or self._backlog.is_full):
+            pause = _FULL_PAUSE_SECONDS
+        if pause:
+            self._is_maintenance_scheduled = True
+            self._loop.call_later(pause, self._maintain)
+
+    def close(self) -> None:
+        """End the flush helper. The end of a flush that is under way isn't reported."""
+        self._is_open = False
+        self._flusher.close()

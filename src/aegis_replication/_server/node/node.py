@@ -1,0 +1,537 @@
+"""A running node: `Node` starts and stops it, and gathers what comes from peers, clients and the disk for its turns."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.clock import now_ms, now_seconds
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.replica.events import (
+    Event,
+    PeerConnected,
+    PeerDisconnected,
+    PeerRefused,
+    Persisted,
+    Received,
+    Requested,
+    SnapshotsDropped,
+)
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._server.node.backup_work import BackupWork
+from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED, CatalogNews
+from aegis_replication._server.node.client_ports import PortHandler, reply_all
+from aegis_replication._server.node.drain import Drain
+from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.node.guard import Guard
+from aegis_replication._server.node.log_work import LogWork
+from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
+from aegis_replication._server.node.snapshot_work import SnapshotWork
+from aegis_replication._server.node.startup import (
+    NodeOptions,
+    close_machines,
+    differing_peers,
+    load_objects,
+    make_engine,
+)
+from aegis_replication._server.node.turn_host import TurnHost
+from aegis_replication._server.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
+from aegis_replication.errors import DiskFailed, IncompatibleVersion, ProtocolError
+from aegis_replication.events import Drained
+from aegis_replication.log import LogWrite
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.storage.base import Storage
+from aegis_replication.transport.base import ClientPort, PeerTransport
+
+log = logging.getLogger("aegis.node")
+
+_LONG_TURN_MS: Final = 2.0
+_CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
+_ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
+_WARNING_SECONDS: Final = 60.0  # at least, between two warnings of an event loop that stood still
+_REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
+
+EXPECTED_FAILURES: Final = (DiskFailed, IncompatibleVersion, MemoryError)
+"""Errors that end a node and are no bug in it. Their message says all, so the log shows no traceback."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Node:
+    """A node with its groups, on one disk and one network. It lives on the event loop that runs `start`.
+
+    `await start()` lets it take part, and its client ports bring requests from then on. `await stop()` ends it, and
+    leaves everything that was acknowledged on the disk. `await wait_failed()` returns the reason if the node has to
+    stop by itself: a failed disk, or a bug.
+    """
+
+    def __init__(
+        self,
+        options: NodeOptions,
+        *,
+        storage: Storage,
+        peers: PeerTransport,
+        client_ports: Sequence[ClientPort],
+        machines: Mapping[GroupId, Machine],
+        random: Random | None = None,
+    ) -> None:
+        self.options = options
+        self.id: NodeId = options.config.node_id
+        self.storage = storage
+        self.peer_transport = peers
+        self.client_ports = list(client_ports)
+        self.news = News(self.id, joins=storage.identity.joins)
+        self._machines = dict(machines)
+        self._random = random or Random()
+        self._phase = Phase.NEW
+
+        # Made by `start`.
+        self.engine: ReplicationEngine
+        self.guard: Guard
+        self._loop: asyncio.AbstractEventLoop
+        self._turn: Turn
+        self._host: TurnHost
+        self._timer: TurnTimer
+        self._log_work: LogWork
+        self._snapshot_work: SnapshotWork
+        self._backup_work: BackupWork
+        self._started_at = 0.0  # on the node's clock, in seconds
+        self._failed: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
+
+        self._iterations_to_skip = 0  # of the event loop, before the next turn
+        self._is_turn_scheduled = False  # whether the event loop will call `_run_turn` without a timer
+        self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
+        self._stopping: asyncio.Task[None] | None = None
+        self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
+        self._readiness = Readiness()
+        self._catalog_news: CatalogNews | None = None  # on a node of a sharded cluster
+        self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
+        self._next_warning_at = 0.0  # when the log may warn again that the event loop stood still
+        self.turns = 0
+        self.slow_turns = 0  # turns that began later than half a heartbeat interval after they were due
+        self.protocol_errors = 0  # packets from peers that couldn't be decoded
+
+    # --- life ---
+
+    async def start(self) -> None:
+        """Recover from the disk, listen and take part. Returns when the machines have loaded their states.
+
+        The event loop is free meanwhile. Raises StorageError or ConfigError before anything is changed.
+        """
+        self._loop = asyncio.get_running_loop()
+        self._failed = self._loop.create_future()
+        self._timer = TurnTimer(self._loop, self._on_timer)
+        self._log_work = LogWork(
+            self.storage,
+            self._loop,
+            quiet_ms=self.options.config.heartbeat_interval_ms,
+            stall_ms=self.options.config.election_timeout_min_ms,
+            on_flushed=self._on_flushed,
+            on_failed=self._fail,
+            on_room=self._queue_event,
+        )
+        self._snapshot_work = SnapshotWork(
+            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, news=self.news
+        )
+        self._backup_work = BackupWork(self.storage, self._loop)
+        self._phase = Phase.READING
+        with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
+            recovered = await self._loop.run_in_executor(reader, self.storage.recover)
+        for note in self.storage.notes:
+            log.warning("%s", note)
+        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
+        load_objects(self.engine, self.storage, recovered)
+        if isinstance(self.engine, ShardedEngine):
+            self._catalog_news = CatalogNews(self.engine, self.options.shards)
+        elif self.options.shards.given:
+            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
+        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
+        self._host = TurnHost(
+            self.engine,
+            peers=self.peer_transport,
+            client_ports=self.client_ports,
+            audit=self.guard.audit,
+            news=self.news,
+            log_work=self._log_work,
+            snapshot_work=self._snapshot_work,
+        )
+        self._turn = Turn(self.engine, self._host)
+        if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
+            log.warning("node=%s: %s", self.id, difference)
+        self._started_at = now_seconds()
+        self._phase = Phase.RUNNING
+        try:
+            self._host.set_peers(
+                self.engine.peer_addresses
+            )  # before the first handshake, which says what this node holds
+            await self.peer_transport.start(self)
+            for position, client_port in enumerate(self.client_ports):
+                await client_port.start(PortHandler(self, position, len(self.client_ports)))
+            self._schedule_turn()
+            await self._wait_for_states()
+        except BaseException:  # mostly an address that is in use: close what is open already
+            await self.stop()
+            raise
+
+    async def _wait_for_states(self) -> None:
+        """Wait until the machines have loaded their states.
+
+        Meanwhile the node votes and stores entries, and clients are told to ask again.
+        """
+        if self._is_loading:
+            log.info("node=%s: loading its state; it votes meanwhile, and serves clients afterwards", self.id)
+            self._loaded = self._loop.create_future()
+            try:
+                await self._loaded
+            finally:
+                self._loaded = None
+
+    @property
+    def _is_loading(self) -> bool:
+        """Whether any machine still loads its state."""
+        if self.engine.objects is not None and self.engine.objects.is_loading:
+            return True
+        return any(replica.loading for replica in self.engine.replicas.values())
+
+    async def stop(self) -> None:
+        """Stop taking part, and return when everything is closed. What was acknowledged is on the disk already.
+
+        Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping.
+        """
+        if self._phase is Phase.RUNNING:
+            self._phase = Phase.STOPPED
+            self._stopping = self._loop.create_task(self._stop())
+        if self._stopping is not None:
+            await asyncio.shield(self._stopping)
+
+    async def _stop(self) -> None:
+        """Close everything, in an order in which nothing uses what is closed already."""
+        self._timer.cancel()
+        for client_port in self.client_ports:
+            await client_port.stop()
+        await self.peer_transport.stop()
+        await self._snapshot_work.stop()  # may wait for a disk that hangs
+        self._log_work.close()
+        self._backup_work.stop()
+        self.storage.close()
+        close_machines(self._machines.values())
+        self.news.streams.close()
+
+    async def drain(self, *, timeout: float | None = None) -> bool:
+        """Hand the leadership of all groups to other nodes, before a stop. Returns whether this node leads none now.
+
+        Waits for `timeout` seconds at most; the default is three maximum election timeouts. If nobody has taken over by
+        then, the others elect a leader once this node is gone.
+        """
+        if self._phase is not Phase.RUNNING:
+            return True
+        if self.has_successors:
+            log.info("node=%s: draining: others are to lead what this node leads", self.id)
+        longest = 3.0 * self.options.config.election_timeout_max_ms / 1000.0
+        is_done = await self._drain.run(longest if timeout is None else timeout)
+        if self.has_successors:
+            outcome = "drained: it leads nothing any more" if is_done else "nobody took over what it leads"
+            log.info("node=%s: %s", self.id, outcome)
+        self.news.streams.tell([Drained(is_done)])
+        return is_done
+
+    @property
+    def has_successors(self) -> bool:
+        """Whether a group has other voters, which can lead it when this node is gone."""
+        return any({*replica.raft.configuration.voters} - {self.id} for replica in self.engine.replicas.values())
+
+    # --- failure ---
+
+    @property
+    def failure(self) -> BaseException | None:
+        """Why the node had to stop by itself; None if it didn't."""
+        return self._failed.result() if self.has_started and self._failed.done() else None
+
+    def on_failed(self, call: Callable[[BaseException], None]) -> None:
+        """Call `call` with the reason as soon as the node has to stop by itself. `start` must have been called."""
+        self._failed.add_done_callback(lambda failed: call(failed.result()))
+
+    async def wait_failed(self) -> BaseException:
+        """Wait until the node has to stop by itself, and return the reason."""
+        return await asyncio.shield(self._failed)
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
+        if self._failed.done():
+            return
+        if self._loaded is not None and not self._loaded.done():
+            self._failed.set_result(error)
+            self._loaded.set_exception(error)  # `start` raises it, and stops
+            return
+        is_bug = not isinstance(error, EXPECTED_FAILURES)
+        log.critical("node=%s: stopped by itself: %s", self.id, error, exc_info=is_bug)
+        for line in self.engine.recorder.story():
+            log.error("story %s", line)
+        self._failed.set_result(error)  # from here on no turn begins: see `_may_take_turn`
+        self._loop.create_task(self.stop())
+
+    @property
+    def _may_take_turn(self) -> bool:
+        """Whether a turn may begin. After a failure none may, although `stop` has yet to run.
+
+        The turn that failed may have lost a write on its way to the disk. The next turn would write a later one, and
+        its `Persisted` would cover both: a promise about something that was never written.
+        """
+        return self._phase is Phase.RUNNING and not self._failed.done()
+
+    # --- events from peers and clients ---
+
+    def on_peer_packet(self, source: NodeId, kind: int, body: bytes) -> None:
+        """Take a packet from the peer `source`, whose identity the transport has checked."""
+        try:
+            group, message = wire.decode_message(kind, body)
+        except ProtocolError as error:
+            self.protocol_errors += 1
+            if self.protocol_errors < 10 or self.protocol_errors % 1000 == 0:
+                log.warning(
+                    "node=%s peer=%s: dropped a packet: %s (%d so far)", self.id, source, error, self.protocol_errors
+                )
+            return
+        self._turn.from_peers.append(Received(source, group, message))
+        self._schedule_turn()
+
+    def judge_peer(self, hello: wire.Hello) -> str:
+        """Return why the sender of `hello` gets no connection, or "". The answer is kept for operators."""
+        refusal = self.engine.peer_refusal(hello.node, wire.read_introduction(hello))
+        self.engine.note_refusal(hello.node, refusal)
+        return refusal.reason if refusal else ""
+
+    def on_peer_refused(self, hello: wire.Hello) -> None:
+        """Note that the sender of `hello` refuses connections with this node."""
+        self._refusals[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
+        # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
+        if not wire.is_refused_as_second(hello):
+            self._turn.from_peers.append(PeerRefused(hello.node, wire.read_introduction(hello)))
+        self._schedule_turn()
+
+    def on_peer_called(self, hello: wire.Hello) -> None:
+        """Note that the sender of `hello` has connected to this node."""
+        self._turn.from_peers.append(PeerConnected(hello.node, wire.read_introduction(hello)))
+        self._schedule_turn()
+
+    def on_peer_up(self, hello: wire.Hello) -> None:
+        """Note that this node has connected to the sender of `hello`."""
+        self._refusals.pop(hello.node, None)
+        self.on_peer_called(hello)
+
+    def on_peer_down(self, peer: NodeId) -> None:
+        """Note that the connection with `peer` ended."""
+        self._turn.from_peers.append(PeerDisconnected(peer))
+        self._schedule_turn()
+
+    def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
+        """Take all requests that one read from a client's connection brought.
+
+        Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn.
+        """
+        self.news.requests += len(requests)
+        is_guarded = bool(self.guard.users)
+        for kind, group, number, body in self.guard.admit(connection, requests) if is_guarded else requests:
+            if kind in _ABOUT_ACCESS and not is_guarded:
+                self.guard.admit(connection, [wire.Request(kind, group, number, body)])
+                if kind == wire.LOGIN:
+                    continue
+            if kind == wire.STATUS:
+                reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(self.status())))])
+            elif kind == wire.BACKUP and body:
+                chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
+                reply_all(self.client_ports, [(connection, chunk)])
+            else:
+                self._turn.from_clients.append(Requested(connection, number, kind, group, body))
+        self._schedule_turn()
+
+    def on_client_gone(self, connection: int) -> None:
+        """Forget a client's connection."""
+        self.guard.forget(connection)
+
+    # --- events from the disk and from this node itself ---
+
+    # They too are handled in the next turn: after the engine was told the time, and where an error ends the node.
+
+    def _on_flushed(self, writes: Sequence[LogWrite]) -> None:
+        """Report in the next turn that `writes` are on the disk."""
+        self._turn.from_disk.extend([Persisted(write.group, write.number) for write in writes])
+        self._schedule_turn()
+
+    def _on_snapshot_answer(self, event: Event) -> None:
+        """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
+        if isinstance(event, SnapshotsDropped):
+            self.news.on_freed(event.group)
+            self._readiness.forget(event.group)
+        self._queue_event(event)
+
+    def _queue_event(self, event: Event) -> None:
+        """Handle `event` in the next turn."""
+        self._turn.from_disk.append(event)
+        self._schedule_turn()
+
+    # --- turns ---
+
+    def _schedule_turn(self) -> None:
+        """Have the event loop run a turn in its next iteration."""
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
+            self._loop.call_soon(self._run_turn)
+
+    def _run_turn(self) -> None:
+        """Take a turn, unless the node has stopped. Any error in it ends the node."""
+        if self._iterations_to_skip:
+            self._iterations_to_skip -= 1
+            self._is_turn_scheduled = True
+            self._loop.call_soon(self._run_turn)
+            return
+        self._is_turn_scheduled = False
+        if not self._may_take_turn:
+            return
+        try:
+            self._take_turn()
+        except Exception as error:  # a failed disk or a broken invariant
+            self._fail(error)
+
+    def _take_turn(self) -> None:
+        """Handle what has come, and carry out what follows: time, disk and peers first, then clients for a while."""
+        turn = self._turn
+        self.turns += 1
+        started_ms = now_ms()
+        turn.take_events(started_ms, time.time_ns() // 1_000_000)
+        self._follow_rules()  # a follower's change with events, a leader's with requests
+        turn.take_requests(started_ms + _CLIENTS_MS_MAX)
+        self._follow_rules()
+        turn.carry_out()
+        if turn.has_more:
+            self._schedule_turn()
+        # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
+        self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
+        self._drain.end_if_handed_over()
+        if self._catalog_news is not None:
+            self._catalog_news.check()
+        if self._loaded is not None and not self._loaded.done() and not self._is_loading:
+            self._loaded.set_result(None)
+        if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
+            self._iterations_to_skip = self.options.transport_iterations
+
+    def _follow_rules(self) -> None:
+        """Enforce the newest access rules. A read that waits for this node to catch up must pass these, too."""
+        if self.guard.follow_rules():
+            self._turn.send_back("the access rules have changed: ask again")
+
+    def _on_timer(self, late_ms: float) -> None:
+        """Take the turn that time asks for, and write a mark to the log if that is due."""
+        if not self._may_take_turn:
+            return
+        self.news.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
+        if late_ms > self.options.config.heartbeat_interval_ms / 2:
+            self.slow_turns += 1
+            self._warn_of_election(late_ms)
+        try:
+            self._log_work.mark_when_quiet()
+        except Exception as error:
+            self._fail(error)
+            return
+        # If a turn is scheduled, it serves. A second one would schedule another, and long work, which always has more
+        # to do, would take two turns in each iteration of the event loop from then on.
+        if not self._is_turn_scheduled:
+            self._run_turn()
+
+    def _warn_of_election(self, late_ms: float) -> None:
+        """Warn that the event loop stood still for so long that the other voters may elect a new leader."""
+        config, now = self.options.config, now_seconds()
+        patience_ms = config.election_timeout_min_ms - config.heartbeat_interval_ms
+        has_others = any(len(replica.raft.configuration.voters) > 1 for replica in self.engine.replicas.values())
+        if has_others and late_ms > patience_ms and now >= self._next_warning_at:
+            self._next_warning_at = now + _WARNING_SECONDS
+            log.warning(
+                "node=%s: the event loop stood still for %.0f ms: an election may follow. Run what blocks it in a "
+                "thread, give the machine more CPU, or raise election_timeout (%d late turns so far)",
+                self.id,
+                late_ms,
+                self.slow_turns,
+            )
+
+    # --- what the node shows ---
+
+    def replica(self, group: GroupId | None = None) -> Replica:
+        """Return this node's replica of `group`; without one, of its home group: the only group, or the catalog."""
+        return self.engine.home if group is None else self.engine.replicas[group]
+
+    def shard_overview(self) -> ShardOverview | None:
+        """Return the cluster's shards and nodes; None unless this node leads a catalog and has heard the others."""
+        return self.engine.manager.overview() if self.is_leader and isinstance(self.engine, ShardedEngine) else None
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads its home group, as far as it knows."""
+        return self._phase is Phase.RUNNING and self.replica().raft.is_leader
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader of the home group, as far as this node knows."""
+        return self.replica().raft.leader
+
+    def observe(self, observer: Callable[[Any], None]) -> None:
+        """Call `observer` with every RoleChanged from now on."""
+        self.news.observers.append(observer)
+
+    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
+        """Return a stream of what changes on this node from now on: values of `aegis_replication.events`.
+
+        Read it with `async for`, or with plain `for` in a thread without an event loop. It ends when the node stops.
+        The node never waits for a reader: beyond `buffer` unread events the oldest are dropped, and EventsMissed says
+        how many. Leaders, members and snapshots of single shards are told only with `shards=True`.
+        """
+        return self.news.streams.subscribe(buffer, shards=shards)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the node has begun to take part, even if it has stopped since."""
+        return self._phase in (Phase.RUNNING, Phase.STOPPED)
+
+    def liveness(self) -> Checks:
+        """Return whether the node still works; if not, restart its process. There are no checks before the start."""
+        if not self.has_started:
+            return {}
+        return liveness_checks(
+            failure=self.failure,
+            overdue_seconds=self._timer.overdue_seconds,
+            flush_seconds=self._log_work.flush_seconds,
+        )
+
+    def readiness(self) -> Checks:
+        """Return whether clients should be sent to this node."""
+        if self._phase is not Phase.RUNNING:
+            return {"running": NOT_RUNNING[self._phase]}
+        return self._readiness.check_node(self.engine, is_draining=self._drain.has_begun) | self.liveness()
+
+    def status(self) -> dict[str, Any]:
+        """Return what operators want to know of a started node, as plain values."""
+        return node_status(
+            self.options,
+            self.engine,
+            self.storage,
+            self.peer_transport,
+            loop=self._loop,
+            uptime_seconds=now_seconds() - self._started_at,
+            refused_by=self._refusals,
+            counts={
+                "turns": self.turns,
+                "slow_turns": self.slow_turns,
+                "protocol_errors": self.protocol_errors,
+                "elections": self.news.all_elections,
+            },
+        )

@@ -1,0 +1,156 @@
+"""What a node reports of itself while it runs: a log line for each change of state, events for programs, and counts."""
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from aegis_replication._base.histogram import LONG_SECONDS, Histogram
+from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, GroupId, NodeId
+from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
+from aegis_replication._server.node.event_streams import EventStreams
+from aegis_replication.events import ClockLeapt, MembersChanged
+from aegis_replication.log import SnapshotMeta
+
+log = logging.getLogger("aegis.node")
+
+
+class News:
+    """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
+
+    __slots__ = (
+        "_leaders",
+        "_members",
+        "_node",
+        "_without_members",
+        "all_elections",
+        "elections",
+        "leader_changes",
+        "loop_lag",
+        "observers",
+        "requests",
+        "snapshot_durations",
+        "snapshot_failures",
+        "streams",
+        "written_bytes",
+    )
+
+    def __init__(self, node: NodeId, *, joins: bool = False) -> None:
+        """`joins` says that the node's directory was made for a node that joins a cluster, not for a founder."""
+        self._node = node
+        self._without_members = (
+            "waits until a cluster adds it"
+            if joins
+            else "has no members yet: it begins a cluster, unless members of an earlier one call it"
+        )
+        self.observers: list[Callable[[Any], None]] = []
+        self.streams = EventStreams()
+        # By group: in how many elections this node was a candidate, and how often it has seen a new leader.
+        self.elections: Counter[GroupId] = Counter()
+        self.leader_changes: Counter[GroupId] = Counter()
+        self.all_elections = 0  # also in shards that are freed
+        self._leaders: dict[GroupId, NodeId] = {}
+        # By group: what was last reported of its members.
+        self._members: dict[GroupId, tuple[Any, ...]] = {}
+        self.requests = 0  # of clients
+        self.written_bytes = 0  # of entries written to the log
+        # By how many seconds the event loop was late each time the node's timer was due.
+        self.loop_lag = Histogram()
+        # How many seconds it took to save each snapshot of this node's own state, and how many couldn't be saved.
+        self.snapshot_durations = Histogram(LONG_SECONDS)
+        self.snapshot_failures = 0
+
+    def tell(self, effects: Effects) -> None:
+        """Report what changed in one turn."""
+        for change in effects.changes:
+            self._log_role(change)
+            for observer in self.observers:
+                observer(change)
+            self.streams.on_role_changed(change)
+        for configuration in effects.configurations:
+            self._report_members(configuration)
+        if effects.news:
+            for event in effects.news:
+                if isinstance(event, ClockLeapt):
+                    self._log_clock_leap(event)
+            self.streams.tell(effects.news)
+
+    def _log_clock_leap(self, event: ClockLeapt) -> None:
+        """Warn that this machine's wall clock was set to another time."""
+        log.warning(
+            "node=%s: this machine's clock was set %s by %.0f s; %s",
+            self._node,
+            "forward" if event.leap_ms > 0 else "back",
+            abs(event.leap_ms) / 1000.0,
+            "stamps of entries follow it from now on"
+            if event.is_followed
+            else "stamps of entries go on without it, and follow if it stays so for a minute: check its time service",
+        )
+
+    def _log_role(self, change: RoleChanged) -> None:
+        """Count elections and new leaders, and log the change of role."""
+        if change.role == "candidate":
+            self.elections[change.group] += 1
+            self.all_elections += 1
+        if change.leader is not None and change.leader != self._leaders.get(change.group):
+            self.leader_changes[change.group] += 1
+            self._leaders[change.group] = change.leader
+        log.log(
+            logging.WARNING if change.is_alarming else _routine_level(change.group),
+            "group=%d node=%s term=%d role=%s leader=%s: %s",
+            change.group,
+            self._node,
+            change.term,
+            change.role,
+            change.leader or "none",
+            change.why,
+        )
+
+    def _report_members(self, change: ConfigurationChanged) -> None:
+        """Report the members of a group and its lease time, if they differ from what was last reported."""
+        members = change.configuration
+        named = (members.voters, members.learners, members.outgoing)
+        shown = (named, members.lease_ms)
+        before = self._members.get(change.group)
+        if before == shown:
+            return  # only an address or a data directory became known
+        self._members[change.group] = shown
+        if before is not None and before[0] != named:  # the members at a node's start are no event for programs
+            self.streams.tell([MembersChanged(change.group, change.index, *named)])
+        log.log(
+            _routine_level(change.group),
+            "group=%d node=%s index=%d voters=%s outgoing=%s learners=%s lease_ms=%d: %s",
+            change.group,
+            self._node,
+            change.index,
+            ",".join(members.voters),
+            ",".join(members.outgoing),
+            ",".join(members.learners),
+            members.lease_ms,
+            "these are the members" if members.members else self._without_members,
+        )
+
+    def log_snapshot(self, what: str, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> None:
+        """Log that a snapshot is on the disk. `what` says how it came there."""
+        log.log(
+            logging.DEBUG if group == CATALOG_GROUP else logging.INFO,  # the catalog is saved at each revision
+            "group=%d node=%s term=%d index=%d size_bytes=%d: %s",
+            group,
+            self._node,
+            meta.term,
+            meta.index,
+            size_bytes,
+            what,
+        )
+
+    def on_freed(self, shard: GroupId) -> None:
+        """Log that the disk holds nothing of a shard any more, and forget the shard."""
+        log.info("group=%d node=%s: freed its replica: the shard has moved away", shard, self._node)
+        for table in (self.elections, self.leader_changes, self._leaders, self._members):
+            table.pop(shard, None)
+        self.streams.forget(shard)
+
+
+def _routine_level(group: GroupId) -> int:
+    """Return the level of lines about roles and members. Shards are many, and the catalog's leader logs their moves."""
+    return logging.DEBUG if group >= FIRST_SHARD else logging.INFO

@@ -1,0 +1,248 @@
+"""What a node shows of itself: liveness and readiness for supervisors and load balancers, and its status for operators.
+
+All of it is computed when somebody asks, never during a turn.
+"""
+
+import asyncio
+import platform
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication import __version__
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._core.transactions.commands import anchor_of, format_id
+from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED, is_decommissioned
+from aegis_replication._server.node.startup import NodeOptions
+from aegis_replication.storage.base import Storage
+from aegis_replication.transport.base import PeerTransport
+
+Checks: TypeAlias = dict[str, str]
+"""The checks of a probe by name, in order. The value says what is wrong, and is "" if the check passed."""
+
+OVERDUE_SECONDS_MAX: Final = 10.0
+"""The event loop of a node counts as stuck when its next turn is overdue for longer."""
+
+FLUSH_SECONDS_MAX: Final = 30.0
+"""A disk counts as dead when a flush takes longer."""
+
+
+class Phase(Enum):
+    """The phases of a node's life, in order."""
+
+    NEW = auto()  # `start` wasn't called yet
+    READING = auto()  # `start` reads the log from the disk
+    RUNNING = auto()  # takes part in its groups, although a state may still be loading
+    STOPPED = auto()
+
+
+NOT_RUNNING: Final = {
+    Phase.NEW: "has not started yet",
+    Phase.READING: "loading, 0 %: reads its log",
+    Phase.STOPPED: "has stopped",
+}
+
+
+def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, flush_seconds: float) -> Checks:
+    """Return whether a started node still works. If a check fails, its process should be restarted.
+
+    `failure` is why the node stopped by itself, if it did. Its next turn has been overdue for `overdue_seconds`, and
+    the disk has been busy with one flush for `flush_seconds`.
+    """
+    if failure is not None:
+        return {"failed": f"stopped by itself: {failure}"}
+    is_stuck, is_hanging = overdue_seconds > OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX
+    return {
+        "failed": "",
+        "turn": f"its next turn is overdue for {overdue_seconds:.0f} s" if is_stuck else "",
+        "disk": f"the disk has not answered a flush for {flush_seconds:.0f} s" if is_hanging else "",
+    }
+
+
+class Readiness:
+    """Checks whether clients should be sent to a node, and remembers which replicas have caught up since its start."""
+
+    __slots__ = ("_targets",)
+
+    def __init__(self) -> None:
+        # By group: the index that the replica has to apply before it counts as caught up, from the moment at which it
+        # is known. 0 once the replica has applied it: a replica that falls behind later stays ready.
+        self._targets: dict[GroupId, LogIndex] = {}
+
+    def forget(self, shard: GroupId) -> None:
+        """Forget a freed shard. If it comes back, it has to catch up again."""
+        self._targets.pop(shard, None)
+
+    def check_node(self, engine: ReplicationEngine, *, is_draining: bool) -> Checks:
+        """Return whether a running node is ready for clients: the first failure of each check among its replicas."""
+        if not isinstance(engine, ShardedEngine):
+            return self._check_replicas([*engine.replicas.values()], is_draining)
+        serving = [each for each in engine.replicas.values() if each is engine.home or self._counts(each, engine)]
+        checks = self._check_replicas(serving, is_draining)
+        checks["shards"] = "" if engine.catalog.revision else "knows no shards yet"
+        if is_decommissioned(engine):
+            checks["member"] = DECOMMISSIONED
+        return checks
+
+    def _counts(self, replica: Replica, engine: ShardedEngine) -> bool:
+        """Whether a shard's replica decides about readiness. One that still arrives, or moves away, doesn't."""
+        wanted = engine.catalog.placements[replica.group].shard.voters
+        if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
+            return False
+        restoring = replica.snapshot_flow.restoring
+        return bool(replica.halted) or (restoring is not None and restoring.is_start) or not self._lag(replica)
+
+    def _check_replicas(self, replicas: Sequence[Replica], is_draining: bool) -> Checks:
+        """Return the first failure of each check among `replicas`."""
+        checks = {
+            "running": "",
+            "loading": next((each.loading for each in replicas if each.loading), ""),
+            "draining": "is draining: it stops soon" if is_draining else "",
+        }
+        for replica in replicas:
+            for name, trouble in self.check_replica(replica).items():
+                checks[name] = checks.get(name) or trouble
+        return checks
+
+    def check_replica(self, replica: Replica) -> Checks:
+        """Return whether one replica can serve clients. Checks that mean nothing after a failed one are left out."""
+        raft, group = replica.raft, replica.group
+        if raft.node not in raft.configuration.members:
+            return {"member": f"is not a member of group {group}"}
+        if raft.leader is None:
+            trouble = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
+            return {"member": "", "leader": trouble}
+        return {"member": "", "leader": "", "room": _lack_of_room(replica), "applied": self._lag(replica)}
+
+    def _lag(self, replica: Replica) -> str:
+        """Say how far a replica is behind what was committed when its node started; "" once it has applied that."""
+        raft, group = replica.raft, replica.group
+        if replica.halted:
+            return replica.halted
+        # If an entry of the current term is known to be committed, all that was committed earlier stands before it
+        # (Raft §5.4). If the node held that entry when it started, the leader is still the same, and has said how far
+        # it has committed.
+        if group not in self._targets and raft.log.term_at(raft.log.committed) == raft.term:
+            told = raft.current_role.told_commit if isinstance(raft.current_role, Follower) else 0
+            self._targets[group] = max(raft.log.committed, told)
+        target = self._targets.get(group)
+        if target is None:
+            return f"does not know yet up to where group {group} is committed"
+        if replica.applied < target:
+            return f"has applied {replica.applied} of {target} entries of group {group} since its start"
+        self._targets[group] = 0
+        return ""
+
+
+def _lack_of_room(replica: Replica) -> str:
+    """Say why a follower with a full disk can't answer reads that must see the newest writes; "" while it can."""
+    role = replica.raft.current_role
+    if not replica.full or not isinstance(role, Follower) or role.told_commit <= replica.applied:
+        return ""
+    return (
+        f"has applied {replica.applied} of {role.told_commit} entries of group {replica.group}, and has no room for "
+        f"more: {replica.full}. Until then it answers only reads that may be old"
+    )
+
+
+def node_status(
+    options: NodeOptions,
+    engine: ReplicationEngine,
+    storage: Storage,
+    peers: PeerTransport,
+    *,
+    loop: asyncio.AbstractEventLoop,
+    uptime_seconds: float,
+    refused_by: Mapping[NodeId, str],
+    counts: Mapping[str, int],
+) -> dict[str, Any]:
+    """Return the status of a node as plain values.
+
+    `refused_by` holds the reasons of the peers that refuse this node, and `counts` what it counts since its start.
+    """
+    return {
+        "node": engine.node,
+        "version": __version__,
+        "python": platform.python_version(),
+        "incarnation": f"{storage.identity.incarnation:016x}",
+        "founding": engine.founding.refusal if engine.founding is not None else "",
+        "connected_peers": sorted(peers.connected()),
+        "addresses": dict(sorted(engine.addresses.items())),
+        "groups": {str(group): _replica_status(replica) for group, replica in engine.replicas.items()},
+        "disk": msgspec.to_builtins(storage.stats()),
+        "cluster": options.cluster,
+        "uptime_s": round(uptime_seconds, 3),
+        "loop": type(loop).__module__.partition(".")[0],
+        "client_address": options.introduction.client_address,
+        "peer_address": options.introduction.peer_address,
+        "refused_by": dict(refused_by),
+        "consistency_level": options.consistency_level,
+        **({} if engine.objects is None else {"objects": engine.objects.status()}),
+        **counts,
+    }
+
+
+def _replica_status(replica: Replica) -> dict[str, Any]:
+    """Return the status of one replica as plain values."""
+    raft = replica.raft
+    return {
+        "machine": replica.programs.kind,
+        "role": raft.role,
+        "term": raft.term,
+        "leader": raft.leader,
+        "voters": list(raft.configuration.voters),
+        "learners": list(raft.configuration.learners),
+        "leaving": list(raft.configuration.outgoing),
+        "configuration_index": raft.configuration_index,
+        "membership": _membership(raft.node, raft.configuration),
+        "lease_ms": raft.configuration.lease_ms,
+        "interventions": [msgspec.structs.asdict(each) for each in raft.configuration.interventions],
+        "format": raft.configuration.format,
+        "format_highest": raft.config.format_highest,
+        "last_index": raft.log.last_index,
+        "durable_index": raft.log.durable,
+        "committed_index": raft.log.committed,
+        "applied_index": replica.applied,
+        "damaged_entries": raft.repair.damaged,
+        "repaired_entries": raft.repair.repaired,
+        "repair": raft.repair.describe() or replica.halted,
+        "states_differ": replica.comparison.describe(),
+        "compared_index": replica.comparison.compared,
+        "snapshot_index": replica.snapshots.newest.index if replica.snapshots.newest else 0,
+        "log_bytes_in_memory": raft.log.held_bytes,
+        "log_entries_in_memory": len(raft.log),
+        "uncommitted_bytes": raft.log.uncommitted_bytes + replica.intake.size_bytes,
+        "unapplied_bytes": raft.log.bytes_between(replica.applied, raft.log.committed),
+        "commands_refused": replica.intake.refused,  # for want of room, since this process began
+        **({} if replica.waits is None else {"transactions": lock_status(replica.waits)}),
+    }
+
+
+def lock_status(waits: LockWaits) -> dict[str, Any]:
+    """Return what a shard's replica holds of transactions, and which shard its oldest lock waits for."""
+    oldest, age_ms = waits.oldest_lock()
+    return {
+        "prepared": len(waits.intents.prepared),
+        "records": len(waits.intents.records),
+        "waiting_requests": len(waits.waiters),
+        "oldest_lock": None if oldest is None else format_id(oldest),
+        "oldest_lock_ms": round(age_ms),
+        "waits_for_shard": None if oldest is None else anchor_of(oldest),
+    }
+
+
+def _membership(node: NodeId, configuration: Configuration) -> str:
+    """Return what `node` is in its group, by the newest configuration that it knows."""
+    if configuration.is_voter(node):
+        return "voter"
+    if node in configuration.learners:
+        return "learner"
+    return "removed" if configuration.members else "waiting"  # until somebody adds it

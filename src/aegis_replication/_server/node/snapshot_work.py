@@ -1,0 +1,260 @@
+"""How a node saves, sends and receives snapshots between its turns.
+
+The node's own state is written piece by piece, and a leader's snapshot comes chunk by chunk. Threads wait for the disk.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, ClassVar, Final, TypeVar
+
+from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._base.lifecycle import in_executor
+from aegis_replication._core.replica.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest, StoreChunk
+from aegis_replication._core.replica.events import (
+    ChunkRead,
+    ChunkStored,
+    Event,
+    SnapshotFailed,
+    SnapshotSaved,
+    SnapshotsDropped,
+)
+from aegis_replication._server.node.notifications import News
+from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
+from aegis_replication.log import EntryId
+from aegis_replication.storage.base import SnapshotWriter, Storage
+
+log = logging.getLogger("aegis.node")
+
+Result = TypeVar("Result")
+
+_UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
+_WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
+_DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
+_DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
+
+
+class SnapshotWork:
+    """Carries out the engine's requests about snapshots. `answer` is called with the event that answers a request."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        storage: Storage,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        answer: Callable[[Event], None],
+        news: News,
+    ) -> None:
+        self._node, self._storage, self._loop, self._answer, self._news = node, storage, loop, answer, news
+        self._tasks: dict[asyncio.Task[None], GroupId] = {}
+        # Held while a state is saved. Many at once would hold up the event loop, each with a piece between two turns.
+        self._saving = asyncio.Lock()
+        # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
+        # here, a task stores its chunks.
+        self._arrived: dict[GroupId, deque[StoreChunk]] = {}
+        self._last_complaint = ""  # why chunks can't be stored, as last logged
+        self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
+        self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
+
+    def begin(self, request: SnapshotRequest) -> None:
+        """Begin to carry out a request. Its answer may come before this returns, or later."""
+        self._by_type[type(request)](self, request)
+
+    def _start(self, group: GroupId, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
+        task = self._loop.create_task(work)
+        self._tasks[task] = group
+        task.add_done_callback(self._tasks.pop)
+
+    async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
+        """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
+        result = in_executor(self._disk_threads, work, *arguments)
+        try:
+            return await asyncio.shield(result)
+        except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
+            await asyncio.wait([result])
+            raise
+
+    # --- the node's own state ---
+
+    def _begin_to_save(self, request: SaveSnapshot) -> None:
+        """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
+        save = self._save if request.is_urgent or request.group == CATALOG_GROUP else self._save_in_turn
+        self._start(request.group, save(request))
+
+    async def _save_in_turn(self, request: SaveSnapshot) -> None:
+        """Save the machine's state after the states that were asked for before it."""
+        async with self._saving:
+            await self._save(request)
+
+    async def _save(self, request: SaveSnapshot) -> None:
+        """Write the pieces of the machine's state between turns, and flush them a few at a time."""
+        writer: SnapshotWriter | None = None
+        unflushed, began_at = 0, now_seconds()
+        try:
+            writer = self._storage.snapshots.create(request.group, request.meta)
+            for piece in request.pieces:
+                writer.write(piece)
+                unflushed += len(piece)
+                if unflushed < _UNFLUSHED_BYTES_MAX:
+                    await asyncio.sleep(0)
+                else:
+                    unflushed = 0
+                    await self._in_thread(writer.flush)
+            size_bytes = await self._in_thread(writer.publish)
+            await self._in_thread(self._storage.snapshots.remove, writer.enter())
+        except asyncio.CancelledError:
+            if writer is not None:
+                writer.abort()
+            raise
+        except Exception as error:  # a full disk must not end the node: its log is still whole
+            if self._last_unsaved != (request.group, request.meta.id):  # the catalog is tried again every second
+                self._last_unsaved = (request.group, request.meta.id)
+                log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
+            self._news.snapshot_failures += 1
+            if writer is not None:
+                writer.abort()
+            self._answer(SnapshotFailed(request.group))
+        else:
+            self._news.snapshot_durations.observe(now_seconds() - began_at)
+            self._news.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
+            self._answer(SnapshotSaved(request.group, request.meta, size_bytes))
+
+    # --- chunks for followers ---
+
+    def _read_chunk(self, request: ReadChunk) -> None:
+        """Read a chunk of this node's snapshot for a follower, and answer at once."""
+        group, meta, offset = request.group, request.meta, request.offset
+        try:
+            data, total = self._storage.snapshots.read(group, meta.id, offset, request.size_bytes)
+        except CorruptRecord as error:
+            log.error("group=%d node=%s: %s: another snapshot is taken instead", group, self._node, error.what)
+            self._answer(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
+        except StorageError as error:  # no answer: the engine asks again once the transfer has stood still for a while
+            log.warning("group=%d node=%s: %s: %s waits", group, self._node, error, request.target)
+        else:
+            self._answer(ChunkRead(group, request.target, meta, offset, total, data))
+
+    # --- chunks from a leader ---
+
+    def _queue_chunk(self, request: StoreChunk) -> None:
+        """Have a chunk stored after those of its group that came before it. It is dropped if too many wait."""
+        waiting = self._arrived.get(request.group)
+        if waiting is not None:
+            if len(waiting) < _WAITING_CHUNKS_MAX:
+                waiting.append(request)
+            return
+        self._arrived[request.group] = deque([request])
+        self._start(request.group, self._store_chunks(request.group))
+
+    async def _store_chunks(self, group: GroupId) -> None:
+        """Store the chunks of a group that have arrived, until none is left."""
+        waiting = self._arrived[group]
+        try:
+            while waiting:
+                request = waiting.popleft()
+                try:
+                    await self._store_chunk(request)
+                except (StorageError, DiskFull) as error:
+                    # The log isn't affected, so the node goes on. The leader sends the chunk again after a while.
+                    self._log_once(group, request, error)
+        finally:
+            del self._arrived[group]
+
+    async def _store_chunk(self, request: StoreChunk) -> None:
+        """Write one chunk, and flush when enough is unflushed. The answer lets the leader send another chunk."""
+        group, snapshots = request.group, self._storage.snapshots
+        receiver = snapshots.receiver
+        if receiver.can_resume(group, request.meta):
+            receiver.reopen(group, request.meta, request.total_bytes)
+            held = await self._in_thread(receiver.verify_reopened, group)
+            log.info(
+                "node=%s group=%d: goes on with %s's snapshot %s: %d of %d bytes are here",
+                *(self._node, group, request.source, request.meta.id, held, request.total_bytes),
+            )
+        wanted = receiver.receive(group, request.meta, request.offset, request.total_bytes, request.data)
+        complete = wanted == request.total_bytes
+        if complete:
+            await self._in_thread(receiver.publish, group)
+            await self._in_thread(snapshots.remove, receiver.enter(group))
+            self._news.log_snapshot(
+                f"has the whole snapshot of {request.source}", group, request.meta, request.total_bytes
+            )
+        elif receiver.unflushed_bytes(group) >= _UNFLUSHED_BYTES_MAX:
+            await self._in_thread(receiver.flush, group)
+        self._answer(
+            ChunkStored(
+                group,
+                request.source,
+                request.meta.id,
+                wanted,
+                complete=complete,
+                meta=request.meta,
+                pieces=_just_flushed(snapshots.pieces(group, request.meta.id)) if complete else (),
+                size_bytes=request.total_bytes,
+            )
+        )
+
+    def _log_once(self, group: GroupId, request: StoreChunk, error: StorageError | DiskFull) -> None:
+        """Log why a chunk can't be stored, unless that was logged last."""
+        if str(error) != self._last_complaint:
+            self._last_complaint = str(error)
+            log.error("node=%s group=%d: %s's snapshot isn't taken: %s", self._node, group, request.source, error)
+
+    # --- a group that has left this node ---
+
+    def _begin_to_drop(self, request: DropSnapshots) -> None:
+        """Cancel the work on a group's snapshots, and begin to delete them."""
+        cancelled = [task for task, group in self._tasks.items() if group == request.group]
+        for task in cancelled:
+            task.cancel()
+        self._start(request.group, self._drop(request.group, cancelled))
+
+    async def _drop(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
+        """Delete a group's snapshots once the `cancelled` tasks have ended. Tries until the disk allows it."""
+        await asyncio.gather(*cancelled, return_exceptions=True)
+        self._arrived.pop(group, None)  # left by a task that was cancelled before it began
+        self._storage.snapshots.forget(group)
+        while True:
+            try:
+                await self._in_thread(self._storage.snapshots.delete_all, group)
+                break
+            except DiskFailed as error:
+                log.error("group=%d node=%s: %s. Look at the disk; it is tried again", group, self._node, error)
+                await asyncio.sleep(_DROP_PAUSE_SECONDS)
+        self._answer(SnapshotsDropped(group))
+
+    _by_type: ClassVar[dict[type, Callable[["SnapshotWork", Any], None]]] = {
+        SaveSnapshot: _begin_to_save,
+        ReadChunk: _read_chunk,
+        StoreChunk: _queue_chunk,
+        DropSnapshots: _begin_to_drop,
+    }
+
+    async def stop(self) -> None:
+        """Give up the snapshots that are being saved or received, and wait until no thread uses their files."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        # The caller closes the storage next.
+        await in_executor(None, self._disk_threads.shutdown)
+
+
+def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot that was whole when it was flushed. Raises DiskFailed if they can't be read back.
+
+    The log begins after that snapshot now, so the node can't go on without it. When it is started again, it finds the
+    damage and gets the state from a leader.
+    """
+    try:
+        yield from pieces
+    except (CorruptRecord, OSError) as error:
+        found = error.what if isinstance(error, CorruptRecord) else str(error)
+        raise DiskFailed(
+            f"a leader's snapshot was flushed, and can't be read back: {found}. Look at the disk, and start the node "
+            "again: it asks the others for what is damaged"
+        ) from error

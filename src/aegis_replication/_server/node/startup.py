@@ -1,0 +1,184 @@
+"""What a node starts from: the options given to it, and what each of its groups finds on the disk."""
+
+import secrets
+from collections.abc import Iterable, Mapping
+from functools import partial
+from random import Random
+
+import msgspec
+
+from aegis_replication._base.clock import now_ms
+from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.recovery import is_unused
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._core.sharding.specs import ShardOptions
+from aegis_replication.config.sharding import ShardSettings
+from aegis_replication.errors import ConfigError
+from aegis_replication.log import NOTHING, HardState, RecoveredGroup
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine.base import DurableMachine, Machine
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.storage.base import Identity, Storage
+
+
+class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node is started with, apart from its storage, transports and machines."""
+
+    config: RaftConfig
+    cluster: str = "aegis"
+    introduction: Introduction = Introduction()  # what the node says of itself in its first handshakes
+    listening_seconds: float = 0.0  # for which a lone founder waits for members of an earlier cluster to call it
+    transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
+    remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
+    consistency_level: str = "quorum"  # for clients that name none
+    founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster
+    checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
+    rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
+    shards: ShardSettings = ShardSettings()
+    shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
+
+
+def make_engine(
+    options: NodeOptions,
+    storage: Storage,
+    machines: Mapping[GroupId, Machine],
+    found: Mapping[GroupId, RecoveredGroup],
+    random: Random,
+) -> ReplicationEngine:
+    """Return the engine of a node whose disk holds `found`. Raises ConfigError for settings that can't work.
+
+    It has a replica for each of `machines`. On a sharded directory it has the catalog and shards instead.
+    """
+    node, remember = options.config.node_id, options.remember_events
+    if not storage.identity.is_sharded:
+        groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
+        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), remember=remember)
+    options.shards.check_values()
+    make_machine = partial(shard_machine, options.shard_limits)
+    groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
+    for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
+        groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
+    shards = ShardOptions(founding_settings(options.shards, storage.identity), options.shards.site, make_machine)
+    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+    if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
+        raise ConfigError(
+            f"the recovery of node {node} was interrupted: stop all nodes, and repeat `aegis cluster recover --unsafe` "
+            "with the same directories"
+        )
+    return engine
+
+
+def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[GroupId, RecoveredGroup]) -> None:
+    """Have the engine load the node's objects, if the disk holds any."""
+    # Not from the node's Random: a program that seeds that would write under one name in each of its runs.
+    engine.objects_seed = secrets.randbits(128)
+    if own := found.get(OWN_GROUP):
+        engine.open_objects().load(own, partial(storage.snapshots.pieces, OWN_GROUP))
+
+
+def founding_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:
+    """Return the settings with which the node of this directory would found shards; None if it founds none."""
+    return shards.sharding if identity.is_sharded and not identity.joins else None
+
+
+def group_spec(
+    options: NodeOptions, storage: Storage, group: GroupId, machine: Machine, found: RecoveredGroup | None
+) -> GroupSpec:
+    """Return what the replica of a group starts from whose founders are the node's peers.
+
+    `found` is what the disk holds of it. Raises ConfigError for a founder without data that must not found a cluster.
+    """
+    config = options.config
+    recovered = found or RecoveredGroup(HardState(), NOTHING, [])
+    identity = storage.identity
+    if options.founding_refusal and not (identity.joins or recovered.entries or recovered.snapshot):
+        raise ConfigError(options.founding_refusal)
+    # Names only: were addresses among them, two spellings of one host would make two different first entries.
+    bootstrap = None if identity.joins else Configuration(config.voters)
+    if bootstrap is not None and _holds_only_other_bootstrap(recovered, bootstrap):
+        recovered = RecoveredGroup(HardState(), NOTHING, [])
+    return _stored_spec(options, storage, group, machine, recovered, bootstrap)
+
+
+def _stored_spec(
+    options: NodeOptions,
+    storage: Storage,
+    group: GroupId,
+    machine: Machine,
+    recovered: RecoveredGroup,
+    bootstrap: Configuration | None = None,
+) -> GroupSpec:
+    """Return what the replica of `group` starts from, with the snapshot that `recovered` names."""
+    pieces: Iterable[bytes] | None = None
+    snapshot_bytes = 0
+    if recovered.snapshot is not None:
+        pieces = storage.snapshots.pieces(group, recovered.snapshot.id)
+        file = storage.snapshots.hold(group, recovered.snapshot.id)
+        if file is not None:
+            snapshot_bytes = file.size
+            file.close()
+    return GroupSpec(
+        options.config,
+        machine,
+        recovered,
+        bootstrap=bootstrap,
+        listening_ms=1000.0 * options.listening_seconds,
+        snapshot_pieces=pieces,
+        snapshot_bytes=snapshot_bytes,
+        introduction=options.introduction,
+    )
+
+
+def _holds_only_other_bootstrap(recovered: RecoveredGroup, bootstrap: Configuration) -> bool:
+    """Return whether the disk holds only the first entry of a start with other peers, after which nobody was elected.
+
+    Such a start left nothing worth keeping, and may be repeated with corrected peers.
+    """
+    is_first = is_unused(recovered) and recovered.hard_state == HardState(1)
+    return is_first and any(entry.payload != bootstrap.encode() for entry in recovered.entries)
+
+
+def differing_peers(config: RaftConfig, replicas: Iterable[Replica]) -> str:
+    """Return a warning if the peers that a node was started with aren't the members that its directory knows, or "".
+
+    The list of peers founds the cluster at the first start. After that it only says where to call the others. A node
+    that was given no other peers gets no warning for those that it lacks.
+    """
+    given = set(config.voters)
+    for replica in replicas:
+        configuration = replica.raft.configuration
+        strangers, missing = given - configuration.members, set(configuration.voters) - given
+        if not configuration.members or not (strangers or (missing and config.peers)):
+            continue
+        text = f"its peers are given as {_names(given)}, its directory knows {_names(configuration.members)} as members"
+        if strangers:
+            text += (
+                f". Not members: {_names(strangers)}. Add them with `aegis node add` or add_node(), or take them off "
+                "the list if they were removed"
+            )
+        if missing:
+            text += (
+                f". Not on the list: {_names(missing)}. Name them too: if this directory is ever lost, the node asks "
+                "those on the list about its cluster"
+            )
+        return text
+    return ""
+
+
+def _names(nodes: Iterable[NodeId]) -> str:
+    """Return the names of nodes as text, in order."""
+    return ", ".join(sorted(nodes))
+
+
+def close_machines(machines: Iterable[Machine]) -> None:
+    """Close the machines that keep files of their own."""
+    for machine in machines:
+        if isinstance(machine, DurableMachine):
+            machine.close()

@@ -1,0 +1,86 @@
+"""What the turns of a real node act on: its clock, transports, log and snapshots."""
+
+from collections.abc import Mapping, Sequence
+
+from aegis_replication._base import clock
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.effects import Effects, SnapshotRequest
+from aegis_replication._server.node.audit import Audit
+from aegis_replication._server.node.client_ports import reply_all
+from aegis_replication._server.node.log_work import LogWork
+from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.snapshot_work import SnapshotWork
+from aegis_replication.log import LogWrite
+from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsOrigin
+
+
+class TurnHost:
+    """Carries out the effects of a real node. Keeps the contract `_core.engine.turn.Host`."""
+
+    __slots__ = ("_audit", "_client_ports", "_engine", "_log_work", "_news", "_peers", "_snapshot_work")
+
+    def __init__(
+        self,
+        engine: ReplicationEngine,
+        *,
+        peers: PeerTransport,
+        client_ports: Sequence[ClientPort],
+        audit: Audit,
+        news: News,
+        log_work: LogWork,
+        snapshot_work: SnapshotWork,
+    ) -> None:
+        self._engine, self._peers, self._client_ports, self._news = engine, peers, client_ports, news
+        self._audit = audit
+        self._log_work, self._snapshot_work = log_work, snapshot_work
+        self._report_origin()
+
+    def _report_origin(self) -> None:
+        """Tell clients which cluster this node belongs to."""
+        for port in self._client_ports:
+            if isinstance(port, ReportsOrigin):
+                port.set_cluster_origin(self._engine.origin)
+
+    def now_ms(self) -> float:
+        """Read the node's clock."""
+        return clock.now_ms()
+
+    def send_messages(self, effects: Effects) -> None:
+        """Send the messages to peers; those of several groups with one write to each peer."""
+        if len(self._engine.replicas) == 1:
+            send = self._peers.send
+            for target, group, message in effects.messages:
+                send(target, wire.encode_message(group, message), bulk=wire.is_bulk(message))
+            return
+        by_peer: dict[NodeId, list[tuple[bytes, bool]]] = {}
+        for target, group, message in effects.messages:
+            by_peer.setdefault(target, []).append((wire.encode_message(group, message), wire.is_bulk(message)))
+        for target, packets in by_peer.items():
+            self._peers.send_all(target, packets)
+
+    def set_peers(self, peers: Mapping[NodeId, str]) -> None:
+        """Connect with these nodes at these addresses, and update what handshakes with them say of this node."""
+        self._peers.set_introduction(self._engine.introduction)
+        self._peers.set_peers(peers)
+        self._report_origin()
+
+    def tell(self, effects: Effects) -> None:
+        """Report what has changed to observers, event streams and the log file."""
+        self._news.tell(effects)
+
+    def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
+        """Send replies, given as (connection, packet), with one write to each connection."""
+        if self._audit.unanswered:
+            self._audit.on_replies(replies)
+        reply_all(self._client_ports, replies)
+
+    def begin_snapshot_work(self, request: SnapshotRequest) -> None:
+        """Begin to save a snapshot, or to read or store a chunk of one. The result is an event of a later turn."""
+        self._snapshot_work.begin(request)
+
+    def write(self, writes: Sequence[LogWrite]) -> bool:
+        """Write to the log. Returns whether all is flushed already. Raises DiskFailed."""
+        self._news.written_bytes += sum([len(each.frame) for write in writes for each in write.entries])
+        return self._log_work.write(writes)

@@ -1,0 +1,47 @@
+"""The timer that wakes a node when time passes without news."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from aegis_replication._base.clock import now_seconds
+
+TOLERANCE_SECONDS: Final = 0.001
+"""A timer that is armed for up to so much later than needed isn't armed again, because that costs time."""
+
+
+class TurnTimer:
+    """Calls `on_due` once at the time for which it was armed, with the milliseconds by which the call is late."""
+
+    __slots__ = ("_due_seconds", "_handle", "_loop", "_on_due")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_due: Callable[[float], None]) -> None:
+        self._loop, self._on_due = loop, on_due
+        self._handle: asyncio.TimerHandle | None = None  # None while the timer isn't armed
+        self._due_seconds = 0.0  # on the node's clock
+
+    def arm(self, due_seconds: float) -> None:
+        """Have the timer call at `due_seconds` at the latest. If it is armed for an earlier time, that stays."""
+        if self._handle is not None:
+            if self._due_seconds <= due_seconds + TOLERANCE_SECONDS:
+                return
+            self._handle.cancel()
+        now = now_seconds()
+        # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
+        self._due_seconds = max(due_seconds, now)
+        self._handle = self._loop.call_later(self._due_seconds - now, self._call)
+
+    @property
+    def overdue_seconds(self) -> float:
+        """For how long the call has been due. Negative while there is time left, and 0 if the timer isn't armed."""
+        return 0.0 if self._handle is None else now_seconds() - self._due_seconds
+
+    def cancel(self) -> None:
+        """Stop the timer."""
+        if self._handle is not None:
+            self._handle.cancel()
+
+    def _call(self) -> None:
+        """Report the end of the armed time to `on_due`."""
+        self._handle = None
+        self._on_due((now_seconds() - self._due_seconds) * 1000.0)

@@ -1,0 +1,95 @@
+"""Log records as lines for operators' tools: one line a record, as text or as JSON, that nobody can forge.
+
+A message of ours begins with its fields, `group=1 node=n1 term=7 role=leader: won election with 2 of 3 votes`, up to
+the first ": ". What a stranger sent (an address, a name) stands behind that at the most, and as JSON it stays there.
+"""
+
+import json
+import logging
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, TextIO
+
+from aegis_replication._server.observability.writing import LineWriter, printable
+
+LogFormat = Literal["text", "json"]
+LogLevel = Literal["debug", "info", "warning", "error"]
+
+_OWN: Final = ("time", "level", "logger", "message", "exception")  # of every line: no field may take their place
+_NUMBERS: Final = frozenset(("group", "term", "index", "size_bytes", "lease_ms", "elapsed_ms"))
+
+
+def configure_logging(stream: TextIO, level: LogLevel, log_format: LogFormat) -> LineWriter:
+    """Send this process's log lines to `stream`, from `level` up; returns what writes them, for other lines there."""
+    formatter = JsonLines() if log_format == "json" else TextLines()
+    writer = LineWriter(stream.fileno(), lambda count: formatter.format(_dropped(count)))
+    handler = _Handler(writer)
+    handler.setFormatter(formatter)
+    logging.basicConfig(handlers=[handler], level=level.upper())
+    return writer
+
+
+def _dropped(count: int) -> logging.LogRecord:
+    text = "%d log lines were dropped: nobody read them, or their disk was full"
+    return logging.LogRecord("aegis.node", logging.WARNING, __file__, 0, text, (count,), None)
+
+
+class _Handler(logging.Handler):
+    """Hands records to a LineWriter."""
+
+    def __init__(self, writer: LineWriter) -> None:
+        super().__init__()
+        self._writer = writer
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Queue the record as a line."""
+        try:
+            self._writer.put(self.format(record))
+        except Exception:
+            self.handleError(record)
+
+    def flush(self) -> None:
+        """Wait a moment for the lines to be written."""
+        self._writer.flush()
+
+
+class TextLines(logging.Formatter):
+    """One line for people: time, level, logger, message. A traceback follows on lines that begin with "  | "."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """The record as one line, whatever its text holds, and the traceback's lines."""
+        message = printable(record.getMessage())
+        line = f"{self.formatTime(record)} {record.levelname:<7} {record.name} {message}"
+        if record.exc_info:
+            trace = self.formatException(record.exc_info)
+            line += "".join(f"\n  | {printable(each)}" for each in trace.split("\n"))
+        return line
+
+
+class JsonLines(logging.Formatter):
+    """One JSON object a line: time (UTC), level, logger, the message's own fields, and the rest of the message."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """The record as one line of ASCII, whatever its text holds."""
+        fields, message = split_fields(record.getMessage())
+        said: dict[str, Any] = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            **fields,
+            "message": message,
+        }
+        if record.exc_info:
+            said["exception"] = self.formatException(record.exc_info)
+        return json.dumps(said, ensure_ascii=True, separators=(",", ":"))
+
+
+def split_fields(message: str) -> tuple[dict[str, str | int], str]:
+    """The fields that a message begins with, and its text; no fields unless all before the first ": " is fields."""
+    head, colon, text = message.partition(": ")
+    fields: dict[str, str | int] = {}
+    for word in head.split(" "):
+        name, equals, value = word.partition("=")
+        if not (colon and equals and name.isidentifier()) or name in _OWN or name in fields:
+            return {}, message
+        fields[name] = int(value) if name in _NUMBERS and value.isascii() and value.isdigit() else value
+    return fields, text

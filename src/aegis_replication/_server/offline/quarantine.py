@@ -1,0 +1,91 @@
+"""Setting aside the files of a node whose disk may have lost votes or entries, so that it can start on an empty one.
+
+Nothing is deleted. The node that starts on the emptied directory has another incarnation. So the other members refuse
+it until an operator has removed the old node and added the new one.
+"""
+
+import os
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication.errors import StorageError
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.directory import (
+    IDENTITY_NAME,
+    LOG_NAME,
+    SNAPSHOTS_NAME,
+    read_identity,
+    storage_errors,
+    take_lock,
+)
+from aegis_replication.storage.files import Files, RealFiles
+
+ASIDE_NAME = "set-aside-"
+
+
+class SetAside(msgspec.Struct, frozen=True):
+    """The result of setting a directory aside. Its field names are API: `aegis wal set-aside -o json`."""
+
+    directory: str
+    cluster: str
+    node: NodeId
+    kept_in: str  # where the files go
+    moved: tuple[str, ...]  # the files that this call moves
+    is_sharded: bool = False  # False also if the identity is damaged
+
+
+def set_aside(
+    directory: str | os.PathLike[str], stamp: str, *, is_to_change: bool, files: Files | None = None
+) -> SetAside:
+    """Move the files of a stopped node to `set-aside-STAMP` in its directory. Without `is_to_change` only say which.
+
+    The identity is moved last. If the call is interrupted, no node starts there until the same call has moved the rest.
+    Raises DirectoryInUse while a node runs on the directory, and StorageError if it isn't the data directory of a node.
+    """
+    root, files = os.fspath(directory), files or RealFiles()
+    with storage_errors(root):
+        names = files.list(root)
+        if IDENTITY_NAME not in names:
+            raise StorageError(f"{root} holds no identity: it isn't the data directory of a node, or was set aside")
+        lock = take_lock(files, root)
+        try:
+            whose = _owner_of(files, root)
+            parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME) if name in names]
+            aside = f"{root}/{_begun(files, root, names) or ASIDE_NAME + stamp}"
+            # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
+            left = [f"{part}/{name}" for part in parts for name in sorted(files.list(f"{root}/{part}"))]
+            left.append(IDENTITY_NAME)
+            if is_to_change:
+                for made in (aside, *(f"{aside}/{part}" for part in parts)):
+                    files.make_directory(made)
+                    files.sync_directory(made.rpartition("/")[0])
+                for name in left:
+                    _move(files, f"{root}/{name}", f"{aside}/{name}")
+        finally:
+            files.close(lock)
+    return SetAside(root, whose.cluster, whose.node, aside, tuple(left), whose.is_sharded)
+
+
+def _move(files: Files, source: str, target: str) -> None:
+    """Move a file to another directory, durably."""
+    files.rename(source, target)
+    files.sync_directory(target.rpartition("/")[0])
+    files.sync_directory(source.rpartition("/")[0])
+
+
+def _owner_of(files: Files, root: str) -> Identity:
+    """Return whose directory this is; with "?" for both names if the identity file is damaged."""
+    try:
+        found = read_identity(files, root)
+    except StorageError:
+        found = None
+    return found or Identity("?", "?", 0)
+
+
+def _begun(files: Files, root: str, names: list[str]) -> str | None:
+    """Return the name of the directory to which an interrupted call was moving files; None if there is none."""
+    for name in reversed(names):
+        if name.startswith(ASIDE_NAME) and IDENTITY_NAME not in files.list(f"{root}/{name}"):
+            return name
+    return None

@@ -1,0 +1,183 @@
+"""Recovering a cluster whose majority is lost for good: one survivor becomes its only voter.
+
+That breaks a promise of Raft: writes that only the lost voters had are gone, acknowledged or not. Therefore
+
+* it happens only at an operator's request;
+* the configuration keeps a note of it, which every later member can read;
+* the group lifts its revision before the next write, so that the lost versions are not issued again;
+* the survivor gets a new incarnation. Lost voters that turn up again don't take it for the member that they knew.
+"""
+
+import os
+from collections.abc import Iterable
+from random import Random
+
+import msgspec
+
+from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.configuration import (
+    Configuration,
+    Intervention,
+    decode_configuration,
+    make_configuration,
+)
+from aegis_replication.errors import ChangeRefused
+from aegis_replication.log import EntryId, HardState, Kind, LogWrite, RecoveredGroup, check_format, make_entry
+from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
+from aegis_replication.storage.files import Files, RealFiles
+from aegis_replication.storage.inspection import Inspection
+from aegis_replication.storage.segments import SEGMENT_BYTES
+
+
+class Survivor(msgspec.Struct, frozen=True):
+    """A data directory from which a group could go on. Its field names are API: `aegis cluster recover -o json`."""
+
+    directory: str
+    cluster: str
+    node: NodeId
+    last_term: Term  # of the last entry. The highest (last_term, last_index) is the newest log
+    last_index: LogIndex
+    snapshot_index: LogIndex
+    voted_term: Term  # the latest term that the node has seen
+    voters: tuple[NodeId, ...]  # as the node knows them; of both halves of a joint configuration
+
+    @property
+    def last(self) -> EntryId:
+        """The last entry, by which logs are compared."""
+        return EntryId(self.last_term, self.last_index)
+
+    @property
+    def lost(self) -> tuple[NodeId, ...]:
+        """The other voters."""
+        return tuple(voter for voter in self.voters if voter != self.node)
+
+
+class Recovered(msgspec.Struct, frozen=True):
+    """The result of a recovery. Its field names are API."""
+
+    directory: str
+    cluster: str
+    node: NodeId
+    term: Term  # of the configuration that was appended
+    index: LogIndex
+    last_term: Term  # of the last entry that was there before
+    last_index: LogIndex
+    removed: tuple[NodeId, ...]  # the former members
+    incarnation: str  # the new one, in hexadecimal
+
+
+def read_survivor(
+    directory: str | os.PathLike[str], group: GroupId = DATA_GROUP, *, files: Files | None = None
+) -> Survivor:
+    """Return what a stopped node's directory holds of a group. Changes nothing.
+
+    Raises DirectoryInUse while a node runs on it, StorageError for a damaged directory or none, and ChangeRefused if
+    the node was never a member or its cluster is sharded.
+    """
+    with Inspection(directory, files=files) as inspection:
+        if inspection.identity.is_sharded:
+            raise ChangeRefused(f"{os.fspath(directory)} is of a sharded cluster: name only directories of one kind")
+        found = inspection.groups().get(group)
+        whose = inspection.identity
+    configuration = configuration_of(found) if found is not None else Configuration()
+    if found is None or not configuration.members:
+        raise ChangeRefused(f"{os.fspath(directory)}: node {whose.node} was never a member: it knows of nobody's data")
+    check_format(configuration.format, f"{os.fspath(directory)}: its group")
+    last = last_entry(found)
+    return Survivor(
+        os.fspath(directory),
+        whose.cluster,
+        whose.node,
+        last.term,
+        last.index,
+        found.snapshot.index if found.snapshot is not None else 0,
+        found.hard_state.term,
+        tuple(sorted({*configuration.voters, *configuration.outgoing})),
+    )
+
+
+def best_of(survivors: Iterable[Survivor]) -> Survivor:
+    """Return the survivor with the newest log. Entries that only others have were never committed (§5.4.1)."""
+    return max(survivors, key=lambda each: each.last)
+
+
+def recover_alone(
+    directory: str | os.PathLike[str],
+    *,
+    now_ms: int,
+    random: Random,
+    group: GroupId = DATA_GROUP,
+    files: Files | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+) -> Recovered:
+    """Make the node of this directory the only voter of the group. `now_ms` is Unix time.
+
+    After an interruption the same call may be made again. Raises DirectoryInUse while a node runs on the directory,
+    ChangeRefused if the node is the only voter already, and CorruptRecord for damage.
+    """
+    survivor = read_survivor(directory, group, files=files)
+    if survivor.voters == (survivor.node,):
+        raise ChangeRefused(f"{survivor.node} is the only voter already: start it")
+    storage = DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)
+    try:
+        found = storage.recover()[group]
+        old, last = configuration_of(found), last_entry(found)
+        identity = storage.identity.renewed(random.getrandbits(64))
+        # The new incarnation is written first. If the process ends after that, the old cluster refuses the node, and
+        # the call can be made again.
+        with storage_errors(storage.path):
+            write_identity(files or RealFiles(), storage.path, identity)
+        removed = tuple(sorted(old.members - {survivor.node}))
+        configuration = make_configuration(
+            (survivor.node,),
+            addresses={node: at for node, at in old.addresses.items() if node == survivor.node},
+            incarnations={survivor.node: identity.incarnation},
+            founders=old.founders or old.voters,
+            interventions=(
+                *old.interventions,
+                Intervention("recovered", survivor.node, now_ms, *last, f"without {', '.join(removed)}"),
+            ),
+            format=old.format,
+            access=old.access,
+            removed=old.removed,
+            origin=identity.incarnation,  # from now on the logs of lost voters count as those of another cluster
+        ).requiring_lift()
+        term = found.hard_state.term + 1  # later than any that this node has seen
+        stamp = last_stamp(found) + 1
+        payload, format = configuration.encode(), old.format
+        entry = make_entry(group, term, last.index + 1, Kind.CONFIGURATION, payload, stamp=stamp, format=format)
+        state = HardState(term, survivor.node, identity.incarnation)
+        storage.write([LogWrite(group, 0, hard_state=state, entries=(entry,))], durable=True)
+    finally:
+        storage.close()
+    return Recovered(
+        survivor.directory,
+        survivor.cluster,
+        survivor.node,
+        term,
+        entry.index,
+        last.term,
+        last.index,
+        removed,
+        f"{identity.incarnation:016x}",
+    )
+
+
+def configuration_of(found: RecoveredGroup) -> Configuration:
+    """Return the newest configuration on the disk, committed or not."""
+    for entry in reversed(found.entries):
+        if entry.kind == Kind.CONFIGURATION:
+            return decode_configuration(entry.payload)
+    return decode_configuration(found.snapshot.configuration) if found.snapshot is not None else Configuration()
+
+
+def last_entry(found: RecoveredGroup) -> EntryId:
+    """Return the last entry of the log, or of the snapshot if that reaches further."""
+    last = found.entries[-1].id if found.entries else found.base
+    return max(last, found.snapshot.id) if found.snapshot is not None else last
+
+
+def last_stamp(found: RecoveredGroup) -> int:
+    """Return the highest stamp of the log and the snapshot."""
+    stamp = found.snapshot.stamp if found.snapshot is not None else 0
+    return max(stamp, found.entries[-1].stamp) if found.entries else stamp

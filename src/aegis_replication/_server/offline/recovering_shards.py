@@ -1,0 +1,165 @@
+"""Recovering a sharded cluster in which a group has lost its majority for good: the survivors become its only nodes.
+
+Each group goes on from its best copy, which is saved as a snapshot of a later term on the survivors that are to hold
+it. As without shards (`_server.offline.recovering`), they get new incarnations, and the cluster keeps a note.
+"""
+
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from random import Random
+from typing import TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.configuration import Intervention
+from aegis_replication._server.offline.bootstrap import Refounding, save_snapshot
+from aegis_replication._server.offline.recovering import last_stamp
+from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
+from aegis_replication.errors import ChangeRefused, InvalidArgument
+from aegis_replication.log import HardState, LogWrite, SnapshotMeta
+from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
+from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.inspection import Inspection
+
+Paths: TypeAlias = Sequence[str | os.PathLike[str]]
+
+
+class ShardRecovery(msgspec.Struct, frozen=True):
+    """The plan or result of a recovery. Its field names are API: `aegis cluster recover --unsafe -o json`."""
+
+    cluster: str
+    nodes: tuple[NodeId, ...]  # the survivors
+    removed: tuple[NodeId, ...]  # the other members
+    groups: tuple[GroupSurvival, ...]  # the catalog, then the shards
+
+    def shards(self, state: str) -> list[GroupId]:
+        """Return the shards that are in this state."""
+        return [each.group for each in self.groups[1:] if each.state == state]
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether some group has no majority among the survivors."""
+        return any(each.state != "complete" for each in self.groups)
+
+
+def plan_recovery(directories: Paths) -> ShardRecovery:
+    """Return what a recovery on the directories of these stopped nodes would do. Changes nothing.
+
+    Raises DirectoryInUse while a node runs on one, StorageError for a damaged one, and InvalidArgument or ChangeRefused
+    if they don't belong together.
+    """
+    with _inspecting(directories) as survivors:
+        return _plan(survivors)
+
+
+def recover_shards(
+    directories: Paths,
+    *,
+    now_ms: int,
+    random: Random,
+    abandon: Collection[GroupId] = (),
+    confirm: Callable[[ShardRecovery], None] = lambda plan: None,
+) -> ShardRecovery:
+    """Make the nodes of these directories the only members of all groups. `now_ms` is Unix time.
+
+    The shards `abandon`, which no survivor holds, begin empty. `confirm` may raise before anything is changed. After an
+    interruption the same call may be made again. Raises what `plan_recovery` raises, and ChangeRefused if another shard
+    is missing, or no group needs a recovery.
+    """
+    with _inspecting(directories) as survivors:
+        plan = _plan(survivors)
+        _check(plan, abandon)
+        confirm(plan)
+    with ExitStack() as stack:
+        opened = [stack.enter_context(closing(DirectoryStorage.open(path))) for path in directories]
+        survivors = Survivors([Directory(at.path, at.identity, at.recover(), at.snapshots.pieces) for at in opened])
+        last = survivors.holders(CATALOG_GROUP)[0].last(CATALOG_GROUP)
+        note = Intervention("recovered", ", ".join(plan.nodes), now_ms, *last, _detail(plan))
+        _rewrite({each.identity.node: each for each in opened}, survivors, note, random)
+    return plan
+
+
+@contextmanager
+def _inspecting(directories: Paths) -> Iterator[Survivors]:
+    """Yield what the directories hold. No node can start on them meanwhile."""
+    with ExitStack() as stack:
+        yield Survivors([read_directory(stack.enter_context(Inspection(path))) for path in directories])
+
+
+def _plan(survivors: Survivors) -> ShardRecovery:
+    """Return what a recovery of these survivors does."""
+    nodes = tuple(sorted(each.identity.node for each in survivors.directories))
+    removed = tuple(sorted(survivors.members.members.difference(nodes)))
+    return ShardRecovery(survivors.directories[0].identity.cluster, nodes, removed, tuple(survivors.survey()))
+
+
+def _check(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
+    """Raise InvalidArgument or ChangeRefused if a recovery isn't needed, or would lose a shard unasked."""
+    if wrong := sorted(set(abandon).difference(each.group for each in plan.groups[1:] if not each.keys)):
+        raise InvalidArgument(f"--abandon {wrong[0]}: a survivor holds that shard, or there is none: leave it out")
+    if missing := [each for each in plan.groups if each.state == "missing" and each.group not in abandon]:
+        named = ", ".join(f"shard {each.group} (was on {', '.join(each.lost)})" for each in missing)
+        raise ChangeRefused(
+            f"no survivor holds {named}. Nothing was changed: add the directory of one of those nodes, restore a "
+            f"backup, or give their keys up with --abandon {','.join(map(str, plan.shards('missing')))}"
+        )
+    if not plan.is_needed:
+        raise ChangeRefused(
+            f"every group has a majority among {', '.join(plan.nodes)}. Nothing was changed: start them, and take "
+            "lost nodes out with `aegis node decommission`"
+        )
+
+
+def _detail(plan: ShardRecovery) -> str:
+    """Return what `aegis status` is to say of the recovery."""
+    facts = {
+        "without": plan.removed,
+        "writes may be lost in shards": plan.shards("unsure"),
+        "all keys are lost in shards": plan.shards("missing"),
+    }
+    return "; ".join(f"{what} {', '.join(map(str, names))}" for what, names in facts.items() if names)
+
+
+def _rewrite(
+    storages: dict[NodeId, DirectoryStorage], survivors: Survivors, note: Intervention, random: Random
+) -> None:
+    """Write the new incarnations, then the shards, then the catalog.
+
+    In between, the old cluster refuses these nodes, and they open no shard: no catalog names their directories.
+    """
+    new = Refounding({node: random.getrandbits(64) for node in storages}, random.getrandbits(64))
+    for node, storage in storages.items():
+        with storage_errors(storage.path):
+            write_identity(RealFiles(), storage.path, storage.identity.renewed(new.incarnations[node]))
+    for shard in survivors.states.shards.values():
+        holders = survivors.holders(survivors.source(shard.id)) or survivors.directories
+        voters = tuple(each.identity.node for each in holders[: survivors.catalog.sharding.replication_factor])
+        meta = new.add_shard(replace(shard, voters=voters), _next_meta(survivors, shard.id))
+        machine = survivors.states.state(shard)
+        for node in voters:
+            _replace_group(storages[node], shard.id, meta, machine.freeze(), new.origin)
+    meta, machine = _next_meta(survivors, CATALOG_GROUP), survivors.replay(CATALOG_GROUP)
+    meta, pieces = new.catalog(machine, meta, note, survivors.members.addresses)
+    for storage in storages.values():
+        _replace_group(storage, CATALOG_GROUP, meta, pieces, new.origin)
+
+
+def _next_meta(survivors: Survivors, group: GroupId) -> SnapshotMeta:
+    """Return the meta of a snapshot that is later than all that any survivor has seen of `group`."""
+    copies = [each.groups[group] for each in survivors.directories if group in each.groups]
+    term = 1 + max((each.hard_state.term for each in copies), default=0)
+    index = 1 + max(each.last(group).index for each in survivors.directories)
+    stamp = 1 + max(map(last_stamp, copies), default=0)
+    return SnapshotMeta(term, index, stamp, survivors.configuration(group).encode(), index)
+
+
+def _replace_group(
+    storage: DirectoryStorage, group: GroupId, meta: SnapshotMeta, pieces: Iterable[bytes], origin: int
+) -> None:
+    """Replace a group's snapshot and log. That takes effect when the new snapshot gets its name."""
+    storage.write([LogWrite(group, 0, hard_state=HardState(meta.term, None, origin))], durable=True)
+    save_snapshot(storage.snapshots, group, meta, pieces)
+    storage.write([LogWrite(group, 0, snapshot=meta, reset=True)], durable=True)

@@ -1,0 +1,189 @@
+"""Restoring a backup: it becomes the data directory of a node that founds a new cluster."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count
+from random import Random
+from typing import TypeAlias
+
+import msgspec
+import xxhash
+
+from aegis_replication._base.arguments import several
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId, node_id
+from aegis_replication._core.consensus.changes import MEMBERS_MAX
+from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
+from aegis_replication._server.offline.bootstrap import Refounding, save_snapshot
+from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
+from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
+from aegis_replication.storage.backup_file import BackupHead, BackupReader
+from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity
+from aegis_replication.storage.directory import create_from_snapshots, read_identity
+from aegis_replication.storage.files import Files, RealFiles
+from aegis_replication.storage.segments import SEGMENT_BYTES
+from aegis_replication.storage.snapshots import FileSnapshots
+
+OnProgress: TypeAlias = Callable[[int, int], None]
+"""Called with the number of pieces written so far, and of all."""
+
+_Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes]]]
+
+_ALWAYS_THERE = frozenset(("lost+found",))  # a directory that is a file system of its own has this
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """The result of a restore: a directory on which a node can be started."""
+
+    directory: str
+    cluster: str
+    node: NodeId
+    incarnation: int
+    backup: BackupHead
+    shards: tuple[GroupId, ...] = ()  # that the directory holds
+
+
+def restore(
+    path: str | os.PathLike[str],
+    directory: str | os.PathLike[str],
+    *,
+    cluster: str,
+    node: NodeId,
+    now_ms: int,
+    random: Random,
+    nodes: Iterable[int | str] = (),
+    same_cluster: bool = False,
+    on_progress: OnProgress | None = None,
+    files: Files | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+) -> Restored:
+    """Make `directory` the data of `node`, the only voter of a new cluster, with the state of the backup at `path`.
+
+    The sessions of clients come along: a command that was applied before the backup is still applied once. Leases are
+    off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
+    would take this one for theirs, unless `same_cluster` says that they are gone for good. `now_ms` is Unix time.
+
+    Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
+
+    Raises StorageError when something is in `directory`, CorruptRecord when the backup is damaged, WrongIdentity.
+    """
+    root, name, files = os.fspath(directory), node_id(node), files or RealFiles()
+    if not cluster:
+        raise InvalidArgument("cluster = '': give the new cluster a name, such as 'orders-restored'")
+    _check_empty(files, root)
+    with BackupReader(os.fspath(path), files=files) as backup:
+        if cluster == backup.head.cluster and not same_cluster:
+            raise WrongIdentity(
+                f"{backup.path} is from cluster {cluster}: nodes of it that are alive would take this one for theirs. "
+                "Give the new cluster another name, or say that the old one is gone for good (--same-cluster; "
+                "same_cluster=True in a program)"
+            )
+        founders = _founders(backup, name, nodes)
+        backup.verify()  # before anything is made
+        for part in backup.parts.values():
+            old = decode_configuration(part.meta.configuration)
+            check_format(old.format, f"{backup.path}: the group that it is from")
+        head = backup.head
+        identity = Identity(cluster, name, random.getrandbits(64), FORMAT_SHARDED if head.shards else FORMAT_FIRST)
+        if head.shards:
+            first = _share(backup, identity, founders, now_ms)
+        else:
+            first = {head.group: (_first_meta(backup, identity, now_ms), backup.pieces())}
+        written, total = count(1), sum(backup.parts[group].piece_count for group in first)
+
+        def counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
+            """Yield `pieces`, and report the progress after each."""
+            for piece in pieces:
+                yield piece
+                if on_progress is not None:
+                    on_progress(next(written), total)
+
+        def fill(snapshots: FileSnapshots) -> None:
+            """Save the backup's states as the first snapshots."""
+            for group, (meta, pieces) in first.items():
+                save_snapshot(snapshots, group, meta, counted(pieces))
+
+        create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
+        return Restored(root, cluster, name, identity.incarnation, head, tuple(sorted(first.keys() - {head.group})))
+
+
+def _founders(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
+    """Return the nodes that begin the new cluster, in order. Raises InvalidArgument."""
+    names = sorted(map(node_id, several("nodes", nodes))) or [node]
+    if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
+        raise InvalidArgument(f"nodes = {','.join(names)}: name up to {MEMBERS_MAX}, each once, {node} among them")
+    if len(names) > 1 and not backup.head.shards:
+        raise InvalidArgument(f"{backup.path} has no shards to divide: restore it on one node, and let the others join")
+    return names
+
+
+def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
+    """Return the first snapshots of one founder of a sharded cluster: the new catalog, and its shards."""
+    head, machine = backup.head, catalog_machine()
+    if len(founders) == 1:
+        new = Refounding({identity.node: identity.incarnation}, identity.incarnation)
+    else:
+        # Each founder must compute the same bytes. Another file, list or format gives an origin that is refused.
+        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders, FORMAT_COORDINATION)))
+        new, now_ms = Refounding(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
+    machine.restore(backup.pieces())
+    catalog = catalog_of(machine)
+    if differing := catalog.placements.keys() ^ (backup.parts.keys() - {CATALOG_GROUP}):
+        raise StorageError(f"{backup.path}: its catalog and its parts differ in shard {min(differing)}: take another")
+    factor = min(catalog.sharding.replication_factor, len(founders))
+    first: _Snapshots = {}
+    for position, shard in enumerate(catalog.shards):
+        voters = tuple(founders[(position + replica) % len(founders)] for replica in range(factor))
+        meta = new.add_shard(msgspec.structs.replace(shard, voters=voters), backup.parts[shard.id].meta)
+        if identity.node in voters:
+            first[shard.id] = meta, backup.pieces(shard.id)
+    first[CATALOG_GROUP] = new.catalog(machine, backup.meta, _note(head, ", ".join(founders), now_ms), {})
+    return first
+
+
+def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> SnapshotMeta:
+    """Return the meta of the new cluster's first snapshot: its one voter, and a note of the backup."""
+    old = decode_configuration(backup.meta.configuration)
+    configuration = make_configuration(
+        (identity.node,),
+        incarnations={identity.node: identity.incarnation},
+        interventions=(*old.interventions, _note(backup.head, identity.node, now_ms)),
+        format=old.format,
+        access=old.access,
+        removed=old.removed,
+        origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
+    ).requiring_lift()
+    return msgspec.structs.replace(
+        backup.meta, configuration=configuration.encode(), configuration_index=backup.meta.index
+    )
+
+
+def _note(head: BackupHead, where: str, now_ms: int) -> Intervention:
+    """Return the note that the new cluster keeps of its backup."""
+    return Intervention("restored", where, now_ms, head.term, head.index, f"from cluster {head.cluster}")
+
+
+def _check_empty(files: Files, root: str) -> None:
+    """Raise StorageError, saying what is there, unless `root` is missing or an empty directory."""
+    try:
+        names = sorted(set(files.list(root)) - _ALWAYS_THERE)
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise StorageError(f"{root}: {error.strerror}: name an empty directory") from None
+    if not names:
+        return
+    try:
+        identity = read_identity(files, root)
+    except (AegisError, OSError):
+        identity = None
+    if identity is not None:
+        what = f"node {identity.node} of cluster {identity.cluster}"
+        raise StorageError(
+            f"{root} holds the data of {what}: a backup is never restored over it. Name an empty directory; if its "
+            "data is no longer wanted, stop that node and move the directory away"
+        )
+    raise StorageError(
+        f"{root} is not empty ({', '.join(names[:4])}{', ...' if len(names) > 4 else ''}) and no node's data: perhaps "
+        "a restore did not end there. Remove it, or name an empty directory"
+    )

@@ -1,0 +1,161 @@
+"""Find the copies of each group in the surviving directories of a sharded cluster, and choose the best."""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal
+
+import msgspec
+
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of, shard_machine
+from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._server.offline.recovering import configuration_of, last_entry
+from aegis_replication._server.offline.shard_states import ShardStates
+from aegis_replication.errors import ChangeRefused, InvalidArgument
+from aegis_replication.log import NOTHING, EntryId, Kind, RecoveredGroup, check_format
+from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.inspection import Inspection
+
+
+class GroupSurvival(msgspec.Struct, frozen=True):
+    """The remains of one group. Its field names are API: `aegis cluster recover -o json`."""
+
+    group: GroupId
+    # "complete": a majority of its voters survives; "unsure": writes may be lost; "missing": no survivor holds it.
+    state: Literal["complete", "unsure", "missing"]
+    best: NodeId | None = None  # the survivor with the newest log
+    last_term: Term = 0
+    last_index: LogIndex = 0
+    keys: int = 0
+    survivors: tuple[NodeId, ...] = ()  # that hold a copy, the best first
+    lost: tuple[NodeId, ...] = ()  # its other voters
+
+
+class Directory(msgspec.Struct, frozen=True):
+    """The open data directory of one survivor."""
+
+    path: str
+    identity: Identity
+    groups: dict[GroupId, RecoveredGroup]
+    pieces: Callable[[GroupId, EntryId], Iterable[bytes]]  # reads a snapshot
+
+    def last(self, group: GroupId) -> EntryId:
+        """Return the last entry that it holds of `group`; NOTHING if it holds none."""
+        return last_entry(self.groups[group]) if group in self.groups else NOTHING
+
+    def is_known_to(self, configuration: Configuration) -> bool:
+        """Whether `configuration` means this very directory by the node's name."""
+        identity = self.identity
+        return configuration.incarnations.get(identity.node, identity.incarnation) == identity.incarnation
+
+    @property
+    def is_half_recovered(self) -> bool:
+        """Whether a recovery has given it a new incarnation, and not yet the new catalog."""
+        return self.identity.is_half_recovered(configuration_of(self.groups[CATALOG_GROUP]).incarnations)
+
+
+def read_directory(inspection: Inspection) -> Directory:
+    """Return what an inspected directory holds. Raises CorruptRecord for damage."""
+    views = {view.group: view for view in inspection.snapshots()}
+    return Directory(
+        inspection.path, inspection.identity, inspection.groups(), lambda group, _: inspection.pieces(views[group])
+    )
+
+
+class Survivors:
+    """The surviving directories of one sharded cluster, and the newest catalog among them."""
+
+    def __init__(self, directories: Sequence[Directory]) -> None:
+        """Raises InvalidArgument or ChangeRefused unless the directories are of different nodes of one cluster."""
+        _check_together(directories)
+        self.directories = directories
+        self.members = self.configuration(CATALOG_GROUP)
+        self.catalog = catalog_of(self.replay(CATALOG_GROUP))
+        if not self.catalog.revision:
+            raise ChangeRefused("none of these nodes knows any shard: name other survivors, or begin a new cluster")
+        self.states = ShardStates(self.catalog, filter(self.holders, self.catalog.placements), self.replay)
+
+    def holders(self, group: GroupId) -> list[Directory]:
+        """Return the directories that hold something of `group`, the one with the newest log first (§5.4.1)."""
+        holding = [each for each in self.directories if each.last(group) != NOTHING]
+        return sorted(holding, key=lambda each: each.last(group), reverse=True)
+
+    def configuration(self, group: GroupId) -> Configuration:
+        """Return the newest configuration in the best copy of `group`. Raises IncompatibleVersion."""
+        for best in self.holders(group)[:1]:
+            configuration = configuration_of(best.groups[group])
+            check_format(configuration.format, f"{best.path}: its group {group}")
+            return configuration
+        return Configuration()
+
+    def replay(self, group: GroupId) -> SessionMachine:
+        """Return a machine that has applied the whole best log of `group`, committed or not.
+
+        A shard keeps the keys that it split off last, also behind a release: the nodes that took them may be lost.
+        """
+        machine = catalog_machine() if group == CATALOG_GROUP else shard_machine()
+        if group != CATALOG_GROUP:
+            shard_state_of(machine).ignore_releases()
+        for best in self.holders(group)[:1]:
+            found, applied = best.groups[group], 0
+            if found.snapshot is not None:
+                machine.restore(best.pieces(group, found.snapshot.id))
+                applied = found.snapshot.index
+            for entry in found.entries:
+                if entry.index > applied and entry.kind == Kind.COMMANDS:
+                    machine.apply(entry)
+        return machine
+
+    def source(self, group: GroupId) -> GroupId:
+        """Return the group whose copies hold the keys of `group`: itself, or a shard from which it was split off."""
+        return self.states.sources.get(group, group)
+
+    def survey(self) -> list[GroupSurvival]:
+        """Return what is left of the catalog and of each shard."""
+        return [self._survival(group) for group in (CATALOG_GROUP, *sorted(self.catalog.placements))]
+
+    def _survival(self, group: GroupId) -> GroupSurvival:
+        """Return what is left of one group."""
+        source = self.source(group)
+        holders, placement = self.holders(source), self.catalog.placements.get(group)
+        if not holders:
+            return GroupSurvival(group, "missing", lost=placement.holders if placement else ())
+        members, last = self.configuration(source), holders[0].last(source)
+        names = tuple(each.identity.node for each in holders)
+        known = {each.identity.node for each in holders if each.is_known_to(members)} & self.members.members
+        halves = [half for half in (members.voters, members.outgoing) if half]
+        is_complete = (
+            all(2 * len(known.intersection(half)) > len(half) for half in halves)
+            and source == group
+            and group not in self.states.misfits
+            and (placement is None or last >= placement.committed)
+            and not any(each.is_half_recovered for each in self.directories)  # then the old voters are forgotten
+        )
+        keys = self.states.keys.get(group, 0)
+        lost = tuple(sorted({*members.voters, *members.outgoing}.difference(names)))
+        return GroupSurvival(group, "complete" if is_complete else "unsure", names[0], *last, keys, names, lost)
+
+
+def _check_together(directories: Sequence[Directory]) -> None:
+    """Raise InvalidArgument or ChangeRefused unless the directories are of different members of one cluster."""
+    if len(clusters := sorted({each.identity.cluster for each in directories})) > 1:
+        raise InvalidArgument(f"directories of several clusters: {', '.join(clusters)}")
+    nodes: dict[NodeId, str] = {}
+    origins: dict[int, str] = {}
+    for each in directories:
+        node = each.identity.node
+        if not each.identity.is_sharded:
+            raise InvalidArgument(f"{each.path} is of a cluster without shards, and the others aren't: leave it out")
+        if each.last(CATALOG_GROUP) == NOTHING:
+            raise ChangeRefused(f"{each.path}: node {node} was never a member, and holds no data: leave it out")
+        if node in nodes:
+            raise InvalidArgument(f"{nodes[node]} and {each.path} are both of node {node}: name one of them")
+        nodes[node] = each.path
+        if (origin := each.groups[CATALOG_GROUP].hard_state.origin) and not each.is_half_recovered:
+            origins[origin] = each.path
+    if len(origins) > 1:
+        raise ChangeRefused(
+            f"{' and '.join(origins.values())} are from clusters that were begun apart, or one is from before a "
+            "recovery: name only directories that have run together"
+        )

@@ -1,0 +1,1 @@
+"""The programs of `aegis demo`, `aegis bench` and `aegis verify`."""

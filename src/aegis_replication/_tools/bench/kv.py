@@ -1,0 +1,241 @@
+"""What does a key-value workload cost? Starts local nodes, runs the generator beside them, and reports both sides."""
+
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aegis_replication._client.rpc.blocking import Connection, ask_status
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import SetLease, encode_admin
+from aegis_replication._tools.bench.crowd import crowd
+from aegis_replication._tools.bench.leaders import find_leaders
+from aegis_replication._tools.bench.load import LoadPlan, LoadResult
+from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication.errors import AegisError, ConfigError
+from aegis_replication.transport.kinds import TransportKind, with_scheme
+from aegis_replication.transport.tls import Tls
+
+_MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
+_GENERATOR_BOUND = 0.8
+
+
+class KvBench(msgspec.Struct, frozen=True, kw_only=True):
+    """What `aegis bench kv` is asked to do."""
+
+    local: int = 3  # nodes to start on this machine; 0: use `endpoints`
+    endpoints: tuple[str, ...] = ()
+    shards: int | None = None  # of the nodes that are started; None: a cluster without shards
+    clients: int = 64
+    pipeline: int = 1
+    value_bytes: int = 256
+    keys: int = 100_000
+    seconds: float = 10.0
+    warmup_seconds: float = 1.0
+    reads: bool = False
+    lease: bool = False  # let the leader answer reads by lease
+    api: bool = False  # load through the client library instead of the bare protocol
+    transport: TransportKind = "tcp"
+    tls: bool = False  # whether the nodes that are started require TLS
+    login: Login | None = None  # of an admin, for `endpoints`
+    client_tls: Tls | None = None  # for `endpoints`
+    idle_connections: int = 0  # to the first leader, beside the load
+    slow_connections: int = 0
+    loop: str = "auto"
+    directory: Path | None = None
+    allow_memory: bool = False
+
+
+def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[str, Any]:
+    """Run it and give the figures; raises AegisError when it can't be run or the figures would mean nothing."""
+    _validate(bench)
+    if not bench.local:
+        return measure(bench, None, say)
+    with local_cluster(bench, say) as cluster:
+        return measure(bench, cluster, say)
+
+
+@contextmanager
+def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> Iterator[LocalProcesses]:
+    """Start the nodes of `bench`, yield them when all groups have their leaders, and remove them afterwards."""
+    if sharding := local_sharding(bench.shards, bench.local):
+        sharding = msgspec.structs.replace(sharding, split_bytes=0)  # the figures are of this number of shards
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
+        LocalProcesses(
+            Path(directory),
+            count=bench.local,
+            sharding=sharding,
+            tls=bench.tls,
+            transport=bench.transport,
+            options=("--loop", bench.loop),
+        ) as cluster,
+    ):
+        say(f"starting {bench.local} nodes under {directory}")
+        cluster.start()
+        cluster.wait_leader()
+        if sharding:
+            cluster.wait_at_rest()
+        cluster.wait_caught_up()
+        if bench.lease:
+            _switch_lease_on(cluster.url_of(cluster.nodes[cluster.wait_leader()]), cluster.tls)
+        yield cluster
+        cluster.stop()
+
+
+def _switch_lease_on(address: str, tls: Tls | None) -> None:
+    body = encode_admin(SetLease(True))
+    with Connection(address, tls=tls) as connection:
+        status, answer = connection.ask(wire.ADMIN, body)
+        deadline = time.monotonic() + 10.0
+        # What the members say of themselves may be on its way into the log still.
+        while status == wire.CHANGE_REFUSED and time.monotonic() < deadline:
+            time.sleep(0.1)
+            status, answer = connection.ask(wire.ADMIN, body)
+        if status != wire.OK:
+            raise AegisError(f"leases can't be switched on: status {status}: {answer}")
+    time.sleep(0.5)  # a few heartbeats
+
+
+def _validate(bench: KvBench) -> None:
+    if bench.clients < 1 or bench.pipeline < 1 or bench.seconds <= 0:
+        raise ConfigError(
+            "clients, pipeline and seconds must be above zero: try --clients 64 --pipeline 1 --seconds 10"
+        )
+    if bench.value_bytes < 8:
+        raise ConfigError(f"value_bytes = {bench.value_bytes}: must be 8 or more (the value names its write); try 256")
+    if bench.pipeline > 1000:
+        raise ConfigError(f"pipeline = {bench.pipeline}: a session's window is 1,024 commands; try 16")
+    if not (0 <= bench.idle_connections <= 2000 and 0 <= bench.slow_connections <= 1000):
+        raise ConfigError("--idle-connections must be 0 to 2000, --slow-connections 0 to 1000: try 500 and 100")
+    if bench.tls and not bench.local and not bench.client_tls:
+        raise ConfigError("--tls with endpoints: name a certificate of that cluster with --tls-cert")
+    if bench.client_tls and bench.local:
+        raise ConfigError("--tls-cert is for --endpoints: say --tls, and local nodes get certificates of their own")
+    if bench.lease and not bench.local:
+        raise ConfigError("lease with endpoints: switch it on there first, with `aegis cluster lease on`")
+    if bench.shards is not None and not bench.local:
+        raise ConfigError(
+            "shards with endpoints: that cluster is loaded with the shards that it has; leave --shards out"
+        )
+    if not bench.local and not bench.endpoints:
+        raise ConfigError("neither local nodes nor endpoints: try --local 3")
+
+
+def measure(
+    bench: KvBench, cluster: LocalProcesses | None, say: Callable[[str], None] = lambda _: None
+) -> dict[str, Any]:
+    """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
+    tls = cluster.tls if cluster else bench.client_tls
+    endpoints = cluster.endpoints.split(",") if cluster else bench.endpoints
+    leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls, bench.login)
+    address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
+    before, terms_before = ask_status(address, tls=tls, login=bench.login), leaders.total("term")
+    filesystem = before["disk"]["filesystem"]
+    if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
+        raise ConfigError(f"the data directory is on {filesystem}, which keeps nothing: name one on a disk with --data")
+    plan = LoadPlan(
+        leaders=leaders,
+        clients=bench.clients,
+        pipeline=bench.pipeline,
+        value_bytes=bench.value_bytes,
+        keys=bench.keys,
+        seconds=bench.seconds,
+        warmup_seconds=bench.warmup_seconds,
+        reads=bench.reads,
+    )
+    say(f"loading {f'{shards} shards' if shards else address} with {bench.clients} clients for {bench.seconds:g} s")
+    with crowd(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
+        load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
+        resident = {name: node.resident_bytes() for name, node in cluster.nodes.items()} if cluster else {}
+    after = ask_status(address, tls=tls, login=bench.login)
+    if load.keys_wrong:
+        raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
+    elections = leaders.total("term") - terms_before
+    return {
+        **_figures(bench, load, cpu, before, after),
+        "elections": elections,
+        "shards": shards,
+        "transport": bench.transport,
+        "tls": tls is not None,
+        "resident_bytes": max(resident.values(), default=None),
+        "resident_bytes_by_node": resident,
+    }
+
+
+def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) -> tuple[LoadResult, dict[str, float]]:
+    """The generator in its own process; the nodes' CPU time over about the measured span."""
+    generator = subprocess.Popen(
+        [sys.executable, "-m", f"aegis_replication._tools.bench.{module}"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    assert generator.stdin is not None
+    assert generator.stdout is not None
+    generator.stdin.write(msgspec.msgpack.encode(plan))
+    generator.stdin.close()
+    samples: list[tuple[float, dict[str, float]]] = []
+    if cluster is not None:
+        while generator.poll() is None:
+            samples.append((time.monotonic(), {name: node.cpu_seconds() for name, node in cluster.nodes.items()}))
+            time.sleep(0.05)
+    with generator.stdout:
+        output = generator.stdout.read()
+    if generator.wait() != 0:
+        raise AegisError("the load generator failed; its message is above")
+    load = msgspec.msgpack.decode(output, type=LoadResult)
+    if not samples:
+        return load, {}
+    first = min(samples, key=lambda sample: abs(sample[0] - load.started_at))
+    last = min(samples, key=lambda sample: abs(sample[0] - load.ended_at))
+    span = max(last[0] - first[0], 1e-9) / load.seconds
+    return load, {name: (last[1][name] - first[1][name]) / span for name in first[1]}
+
+
+def _figures(
+    bench: KvBench, load: LoadResult, cpu: dict[str, float], before: dict[str, Any], after: dict[str, Any]
+) -> dict[str, Any]:
+    thousands = load.operations / 1000.0 or 1.0
+    what, cpu_seconds = "reads" if bench.reads else "writes", sum(cpu.values())
+    return {
+        f"{what}_per_second": round(load.operations / load.seconds, 1),
+        f"{what}_per_cpu_second": round(load.operations / cpu_seconds) if cpu_seconds else None,
+        "commands_per_entry": None if bench.reads else round(load.commands_per_entry, 1),
+        "operations": load.operations,
+        "seconds": round(load.seconds, 3),
+        "clients": bench.clients,
+        "pipeline": bench.pipeline,
+        "idle_connections": bench.idle_connections,
+        "slow_connections": bench.slow_connections,
+        "through": "client library" if bench.api else "wire protocol",
+        "value_bytes": bench.value_bytes,
+        "p50_ms": load.p50_ms,
+        "p99_ms": load.p99_ms,
+        "p999_ms": load.p999_ms,
+        "max_ms": load.max_ms,
+        "server_cpu_s_per_1000": round(cpu_seconds / thousands, 5),
+        "server_cpu_s_per_1000_by_node": {name: round(seconds / thousands, 5) for name, seconds in cpu.items()},
+        "server_cpu": round(cpu_seconds / load.seconds, 3),
+        "generator_cpu": round(load.generator_cpu, 3),
+        "generator_cpu_s_per_1000": round(load.generator_cpu_s / thousands, 5),
+        "generator_bound": load.generator_cpu > _GENERATOR_BOUND,
+        "errors": load.errors,
+        "first_error": load.first_error,
+        "leader": after["node"],
+        "nodes": bench.local,
+        "keys_read_back": load.keys_read_back,
+        "flushes": after["disk"]["flushes"] - before["disk"]["flushes"],
+        "flush_p50_ms": after["disk"]["flush_p50_ms"],
+        "flush_p99_ms": after["disk"]["flush_p99_ms"],
+        "flush_mode": after["disk"]["flush_mode"],
+        "filesystem": after["disk"]["filesystem"],
+        "loop": after["loop"],
+        "turns": after["turns"] - before["turns"],
+    }

@@ -1,0 +1,340 @@
+"""A closed-loop load generator: one process, raw sockets, no task per client.
+
+Run as `python -m aegis_replication._tools.bench.load` with a msgpack LoadPlan on standard input; it prints a msgpack
+LoadResult.
+Every client has its own keys, a connection to each leader and a session in each group. So the last acknowledged value
+of each key is known, and is read back at the end.
+"""
+
+import gc
+import select
+import ssl
+import sys
+import time
+from array import array
+from collections.abc import Iterable, Iterator
+from secrets import token_bytes
+from struct import Struct as Layout
+
+import msgspec
+
+from aegis_replication._client.rpc.blocking import Connection
+from aegis_replication._core.protocol import wire
+from aegis_replication._tools.bench.leaders import Leaders
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine import commands
+
+_KEY_DIGITS = 12
+_REPLY_HEAD_BYTES = 14
+_FILL_BYTES = 1024 * 1024  # of values in one request, before reads are measured
+_SENTINEL = 0x7A7A7A7A7A7A7A7A  # large enough that msgpack takes 8 bytes for it, as it will for every number put there
+
+
+class LoadPlan(msgspec.Struct, frozen=True):
+    """What to do."""
+
+    leaders: Leaders
+    clients: int = 64
+    pipeline: int = 1  # requests in flight per client
+    value_bytes: int = 256
+    keys: int = 100_000  # in all; each client has its share
+    seconds: float = 10.0
+    warmup_seconds: float = 1.0
+    reads: bool = False
+
+
+class LoadResult(msgspec.Struct):
+    """What came of it; times in seconds, counted only after the warm-up."""
+
+    operations: int = 0
+    seconds: float = 0.0
+    p50_ms: float = 0.0
+    p99_ms: float = 0.0
+    p999_ms: float = 0.0
+    max_ms: float = 0.0
+    generator_cpu_s: float = 0.0
+    generator_cpu: float = 0.0  # share of one core
+    errors: int = 0  # replies that were not OK; the first one's text
+    first_error: str = ""
+    commands_per_entry: float = 0.0  # over the whole load, with the warm-up
+    keys_read_back: int = 0
+    keys_wrong: int = 0
+    started_at: float = 0.0  # monotonic clock, so that the caller can measure the servers over the same time
+    ended_at: float = 0.0
+
+
+def summarise(result: LoadResult, latencies: "array[float]") -> None:
+    """Put the count and the percentiles of `latencies` (seconds) into `result`."""
+    ordered = sorted(latencies)
+    result.operations = len(ordered)
+    if not ordered:
+        return
+
+    def at(share: float) -> float:
+        return round(ordered[min(int(len(ordered) * share), len(ordered) - 1)] * 1000.0, 3)
+
+    result.p50_ms, result.p99_ms, result.p999_ms = at(0.50), at(0.99), at(0.999)
+    result.max_ms = round(ordered[-1] * 1000.0, 3)
+
+
+class _Template:
+    """A request's bytes with the places of its numbers, so that a request costs a few stores and one send."""
+
+    def __init__(self, plan: LoadPlan, session: bytes, shard: Shard) -> None:
+        key_mark, value_mark = b"K" * _KEY_DIGITS, b"V" * 8
+        if plan.reads:
+            body = commands.encode_query(commands.Get(key_mark))
+            kind = wire.QUERY
+        else:
+            value = value_mark + token_bytes(plan.value_bytes - 8)
+            body = commands.encode_command(session, _SENTINEL, _SENTINEL, commands.Put(key_mark, value))
+            kind = wire.COMMAND
+        self.packet = bytearray(wire.encode_request(kind, shard.id, 0, plan.leaders.prefix(shard) + body))
+        self.request_at = self.packet.index(_U64.pack(0), wire.LENGTH.size + 5)
+        self.sequence_at = self.packet.find(_U64_BIG.pack(_SENTINEL))
+        self.floor_at = self.sequence_at + 9
+        self.key_at = self.packet.index(key_mark)
+        self.value_at = self.packet.find(value_mark)
+
+
+_U64 = Layout("<Q")
+_U64_BIG = Layout(">Q")
+
+
+class _Link:
+    """One client's connection to one leader."""
+
+    __slots__ = ("buffer", "client", "connection", "packets", "socket", "unsent")
+
+    def __init__(self, client: "_Client", address: str, leaders: Leaders) -> None:
+        self.client = client
+        self.connection = Connection(address, timeout=10.0, tls=leaders.tls, login=leaders.login)
+        self.socket = self.connection.socket
+        self.buffer = b""
+        self.packets: list[bytes] = []  # requests that are made, to be sent together
+        self.unsent = b""  # what the socket had no room for
+
+
+class _Client:
+    """One client: its keys, where each is sent, and what it waits for. Its sequences run through all groups."""
+
+    __slots__ = ("acknowledged", "keys", "links", "next_sequence", "oldest", "routes", "sent_at", "session")
+
+    def __init__(self, number: int, plan: LoadPlan, shards: ShardMap) -> None:
+        self.session = token_bytes(16)
+        addresses = plan.leaders.addresses
+        self.links = {address: _Link(self, address, plan.leaders) for address in set(addresses.values())}
+        routes = {each.id: (self.links[addresses[each.id]], _Template(plan, self.session, each)) for each in shards}
+        share = max(plan.keys // plan.clients, 1)
+        self.keys = [f"{number * share + i:0{_KEY_DIGITS}d}".encode() for i in range(share)]
+        self.routes = [routes[shards.shard_for_key(key).id] for key in self.keys]
+        self.next_sequence = 1
+        self.oldest = 1  # the lowest sequence without an answer
+        self.sent_at = [0.0] * (plan.pipeline + 1)  # by sequence, modulo what can be in flight; 0: answered
+        self.acknowledged: dict[bytes, int] = {}  # key -> the sequence last acknowledged for it, which begins its value
+
+
+class Load:
+    """The generator's loop."""
+
+    def __init__(self, plan: LoadPlan) -> None:
+        self.plan = plan
+        self.shards = plan.leaders.shard_map()
+        self.clients = [_Client(number, plan, self.shards) for number in range(plan.clients)]
+        self.links = {link.socket.fileno(): link for client in self.clients for link in client.links.values()}
+        self.latencies = array("d")
+        self.result = LoadResult()
+        self.poll = select.epoll()
+
+    def run(self) -> LoadResult:
+        """Warm up, measure, drain, read back."""
+        plan, result = self.plan, self.result
+        gc.collect()
+        gc.freeze()
+        gc.disable()
+        if plan.reads:
+            self._fill()
+        else:
+            self._open_sessions()
+        entries_before = plan.leaders.total("committed_index")
+        for link in self.links.values():
+            link.socket.setblocking(False)
+            self.poll.register(link.socket, select.EPOLLIN)
+        for client in self.clients:
+            self._send(client)
+        self._until(time.perf_counter() + plan.warmup_seconds)
+        self.latencies = array("d")
+        cpu = time.process_time()
+        result.started_at = time.monotonic()
+        began = time.perf_counter()
+        self._until(began + plan.seconds)
+        result.seconds = time.perf_counter() - began
+        result.ended_at = time.monotonic()
+        result.generator_cpu_s = time.process_time() - cpu
+        result.generator_cpu = result.generator_cpu_s / result.seconds
+        summarise(result, self.latencies)
+        self._drain()
+        if not plan.reads:
+            entries = plan.leaders.total("committed_index") - entries_before
+            written = sum(client.oldest - 1 for client in self.clients) - result.errors
+            result.commands_per_entry = written / max(entries, 1)
+            self._read_back()
+        return result
+
+    def _open_sessions(self) -> None:
+        """Open each client's session in each group. The requests to one group are under way together."""
+        for shard in self.shards:
+            address, prefix = self.plan.leaders.addresses[shard.id], self.plan.leaders.prefix(shard)
+            connections = [client.links[address].connection for client in self.clients]
+            for client, connection in zip(self.clients, connections, strict=True):
+                connection.send(wire.COMMAND, prefix + commands.encode_open(client.session), group=shard.id)
+            for connection in connections:
+                if (status := connection.reply()[0]) != wire.OK:
+                    raise SystemExit(f"{address} opens no session (status {status}): is it the leader?")
+
+    def _until(self, until: float) -> None:
+        wait, clock, links = self.poll.poll, time.perf_counter, self.links
+        while clock() < until:
+            for descriptor, events in wait(0.5):
+                link = links[descriptor]
+                self._serve(link, events)
+                self._send(link.client)
+
+    def _send(self, client: _Client) -> None:
+        """Send requests until the client is `pipeline` ahead of its oldest one without an answer."""
+        keys, end = client.keys, client.oldest + self.plan.pipeline
+        now = time.perf_counter()
+        for sequence in range(client.next_sequence, end):
+            position = sequence % len(keys)
+            link, template = client.routes[position]
+            key, packet = keys[position], template.packet
+            _U64.pack_into(packet, template.request_at, sequence)
+            packet[template.key_at : template.key_at + _KEY_DIGITS] = key
+            if not self.plan.reads:
+                _U64_BIG.pack_into(packet, template.sequence_at, sequence)
+                _U64_BIG.pack_into(packet, template.floor_at, max(sequence - self.plan.pipeline, 0))
+                _U64.pack_into(packet, template.value_at, sequence)
+            client.sent_at[sequence % len(client.sent_at)] = now
+            link.packets.append(bytes(packet))
+        client.next_sequence = end
+        for link in client.links.values():
+            if link.packets:
+                had_room = not link.unsent
+                link.unsent += b"".join(link.packets)
+                link.packets.clear()
+                if had_room and not self._flush(link):
+                    self.poll.modify(link.socket, select.EPOLLIN | select.EPOLLOUT)
+
+    def _flush(self, link: _Link) -> bool:
+        """Send what the socket takes; says whether that is all. Of large values it seldom is."""
+        try:
+            sent = link.socket.send(link.unsent)
+        except (BlockingIOError, ssl.SSLWantWriteError):
+            return False
+        link.unsent = link.unsent[sent:]
+        return not link.unsent
+
+    def _serve(self, link: _Link, events: int) -> None:
+        """Send and receive what is possible now."""
+        if events & select.EPOLLOUT and self._flush(link):
+            self.poll.modify(link.socket, select.EPOLLIN)
+        if events & ~select.EPOLLOUT:
+            self._receive(link)
+
+    def _receive(self, link: _Link) -> None:
+        """Take the replies that have come."""
+        try:
+            client, data = link.client, link.socket.recv(1 << 16)  # malloc maps a larger buffer anew each time
+        except ssl.SSLWantReadError:  # only a part of a record has come
+            return
+        if not data:
+            raise SystemExit("the node closed a connection under load")
+        if link.buffer:
+            data = link.buffer + data
+        now = time.perf_counter()
+        position, end = 0, len(data)
+        slots = len(client.sent_at)
+        while end - position >= _REPLY_HEAD_BYTES:
+            size, _, sequence, status = wire.REPLY_HEAD.unpack_from(data, position)
+            after = position + 4 + size
+            if after > end:
+                break
+            if not sequence:  # a sign of life
+                position = after
+                continue
+            if status != wire.OK:
+                self._note_error(status, data[position + _REPLY_HEAD_BYTES : after])
+            elif not self.plan.reads:
+                client.acknowledged[client.keys[sequence % len(client.keys)]] = sequence
+            self.latencies.append(now - client.sent_at[sequence % slots])
+            client.sent_at[sequence % slots] = 0.0
+            position = after
+        link.buffer = data[position:]
+        while client.oldest < client.next_sequence and not client.sent_at[client.oldest % slots]:
+            client.oldest += 1
+
+    def _note_error(self, status: int, body: bytes) -> None:
+        if status == wire.OUTDATED:
+            raise SystemExit("a shard has split, which this load can't follow: run it again, or with --api")
+        if not self.result.errors:
+            self.result.first_error = f"status {status}: {msgspec.msgpack.decode(body)}"
+        self.result.errors += 1
+        if self.result.errors > 100 * self.plan.clients:
+            raise SystemExit(f"too many errors; the first one: {self.result.first_error}")
+
+    def _drain(self) -> None:
+        deadline = time.perf_counter() + 10.0
+        while any(client.oldest < client.next_sequence for client in self.clients) and time.perf_counter() < deadline:
+            for descriptor, events in self.poll.poll(0.2):
+                self._serve(self.links[descriptor], events)
+
+    def _fill(self) -> None:
+        """Give every key a value before it is read."""
+        value = token_bytes(self.plan.value_bytes)
+        at_once = min(max(_FILL_BYTES // self.plan.value_bytes, 1), 1000)
+        for connection, shard, keys in self._parts((key for client in self.clients for key in client.keys), at_once):
+            command = commands.encode_command(b"", 1, 1, commands.batch([commands.Put(key, value) for key in keys]))
+            status, answer = connection.ask(wire.COMMAND, self.plan.leaders.prefix(shard) + command, group=shard.id)
+            if status != wire.OK:
+                raise SystemExit(f"the keys can't be filled: status {status}: {answer}")
+
+    def _read_back(self) -> None:
+        """Count the keys that hold neither their last acknowledged value nor a later one that was sent."""
+        writers = {key: client for client in self.clients for key in client.acknowledged}
+        for connection, shard, keys in self._parts(writers, 200):
+            query = commands.encode_query(commands.GetMany(tuple(keys)))
+            status, answer = connection.ask(wire.QUERY, self.plan.leaders.prefix(shard) + query, group=shard.id)
+            if status != wire.OK:
+                raise SystemExit(f"the keys can't be read back: status {status}: {answer}")
+            for key, item in zip(keys, answer):  # an answer with large values ends early
+                self.result.keys_read_back += 1
+                found = int.from_bytes(item[0][:8], "little") if item else -1
+                if not writers[key].acknowledged[key] <= found < writers[key].next_sequence:
+                    self.result.keys_wrong += 1
+
+    def _parts(self, keys: Iterable[bytes], size: int) -> Iterator[tuple[Connection, Shard, list[bytes]]]:
+        """Yield the keys in parts of one shard and at most `size`, each with a connection to the shard's leader."""
+        by_shard: dict[Shard, list[bytes]] = {}
+        for key in keys:
+            by_shard.setdefault(self.shards.shard_for_key(key), []).append(key)
+        for shard, own in by_shard.items():
+            with Connection(
+                self.plan.leaders.addresses[shard.id],
+                timeout=30.0,
+                tls=self.plan.leaders.tls,
+                login=self.plan.leaders.login,
+            ) as connection:
+                for first in range(0, len(own), size):
+                    yield connection, shard, own[first : first + size]
+
+
+def main() -> None:
+    """Read a plan, run it, print the result."""
+    plan = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=LoadPlan)
+    if plan.value_bytes < 8:
+        raise SystemExit("a value of fewer than 8 bytes can't be told from another: use --value-bytes 8 or more")
+    sys.stdout.buffer.write(msgspec.msgpack.encode(Load(plan).run()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,60 @@
+"""The benchmark of `aegis bench shards`: the processor time and memory that many groups cost each node."""
+
+import time
+from collections.abc import Callable
+from statistics import mean
+from typing import Any
+
+from aegis_replication._tools.bench.kv import KvBench, local_cluster, measure
+from aegis_replication._tools.bench.leaders import find_leaders
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.errors import ConfigError
+from aegis_replication.shard.catalog import SHARDS_MAX
+
+
+def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> dict[str, Any]:
+    """Start the nodes of `bench`, leave them idle or load them, and return the figures. Raises AegisError."""
+    if not 1 <= (bench.shards or 0) <= SHARDS_MAX:
+        raise ConfigError(f"--groups {bench.shards}: give 1 to {SHARDS_MAX}")
+    if bench.local < 1 or not 0 < bench.seconds <= 3600 or not 0 <= bench.warmup_seconds <= 3600:
+        raise ConfigError("--local must be 1 or more, and times at most an hour: try --local 3 --seconds 10")
+    began = time.monotonic()
+    with local_cluster(bench, say) as cluster:
+        start_s = time.monotonic() - began
+        cores, figures = (_leave_idle if is_idle else _load)(bench, cluster, say)
+        return {
+            "cpu_percent": round(100 * mean(cores.values()), 2),
+            "cpu_percent_by_node": {name: round(100 * share, 2) for name, share in cores.items()},
+            "resident_bytes": max(node.resident_bytes() for node in cluster.nodes.values()),
+            "groups": bench.shards,
+            "nodes": bench.local,
+            "idle": is_idle,
+            "start_s": round(start_s, 1),
+            **figures,
+        }
+
+
+def _leave_idle(
+    bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """Ask the nodes nothing for a while. Returns the share of a core that each has used, and further figures."""
+    leaders = find_leaders(cluster.endpoints.split(","), cluster.tls)
+    terms = leaders.total("term")
+    say(f"leaving {bench.shards} shards idle for {bench.seconds:g} s")
+    time.sleep(bench.warmup_seconds)
+    began, before = time.monotonic(), {name: node.cpu_seconds() for name, node in cluster.nodes.items()}
+    time.sleep(bench.seconds)
+    seconds = time.monotonic() - began
+    cores = {name: (node.cpu_seconds() - before[name]) / seconds for name, node in cluster.nodes.items()}
+    return cores, {"seconds": round(seconds, 3), "elections": leaders.total("term") - terms}
+
+
+def _load(
+    bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """Write to all shards. Returns the share of a core that each node has used, and further figures."""
+    figures = measure(bench, cluster, say)
+    thousands_per_second = figures["writes_per_second"] / 1000
+    cores = {name: each * thousands_per_second for name, each in figures["server_cpu_s_per_1000_by_node"].items()}
+    names = ("seconds", "elections", "writes_per_second", "commands_per_entry", "errors")
+    return cores, {name: figures[name] for name in names}

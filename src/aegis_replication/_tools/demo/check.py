@@ -1,0 +1,299 @@
+"""The proof: kill the leader under load, cut them all off at once, and look for what was acknowledged."""
+
+import asyncio
+import platform
+import time
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import msgspec
+
+from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId
+from aegis_replication._client.client import Client, connect
+from aegis_replication._tools.demo.copies import Copies, compare_groups
+from aegis_replication._tools.demo.leader_monitor import Leadership, Watch
+from aegis_replication._tools.demo.progress import Progress
+from aegis_replication._tools.demo.records import Record, unicode_records
+from aegis_replication._tools.demo.shard_check import Counters, NodeChanges, ShardFigures, ShardTrial
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.errors import AegisError, Unavailable
+
+_IN_FLIGHT = 256  # puts under way at once, each one's answer awaited
+_READ_AT_ONCE = 500  # keys per linearizable read
+_READS_IN_FLIGHT = 4
+_JOIN_AT, _KILL_AT, _START_AT = 0.2, 0.4, 0.6
+_PUT_TIMEOUT_S = 30.0
+_CATCH_UP_TIMEOUT_S = 60.0
+_SHOW_SECONDS = 0.1
+
+
+class Proof(msgspec.Struct):
+    """What came of it. The keys are the report's, and part of what scripts may rely on."""
+
+    records: int = 0
+    acknowledged: int = 0
+    lost: int = 0
+    lost_after_restart: int = 0
+    replicas_equal: bool = False
+    write_stall_ms: float = 0.0
+    elections: int = 0
+    writes_per_second: float = 0.0
+    flushes: int = 0
+    live_bytes: int = 0
+    allocated_bytes: int = 0
+    filesystem: str = ""
+    loop: str = ""
+    transport: str = "tcp"
+    tls: bool = False
+    nodes: int = 0
+    leaders: tuple[Leadership, ...] = ()
+    killed: NodeId = ""
+    compared_index: int = 0
+    python: str = platform.python_version()
+    sharded: ShardFigures | None = None
+
+    def report(self) -> dict[str, Any]:
+        """Return the fields as plain values, those of `sharded` among the others."""
+        fields: dict[str, Any] = msgspec.to_builtins(self)
+        sharded = fields.pop("sharded") or {}
+        return {**fields, **sharded}
+
+    @property
+    def holds(self) -> bool:
+        """Nothing acknowledged is missing or different, everything was acknowledged, and the copies are equal."""
+        return (
+            self.records > 0
+            and self.acknowledged == self.records
+            and not self.lost
+            and not self.lost_after_restart
+            and self.replicas_equal
+            and not (self.sharded and self.sharded.under_replicated)
+        )
+
+
+async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> Proof:
+    """Run the whole proof on a cluster that isn't started yet, and stop it. Raises AegisError when it can't be run."""
+    trial = ShardTrial(cluster, changes or NodeChanges(), progress) if cluster.sharding else None
+    proof = Proof(
+        transport=cluster.transport,
+        tls=cluster.tls is not None,
+        nodes=len(cluster.nodes),
+        sharded=trial.figures if trial else None,
+    )
+    led = " the catalog" if trial else ""
+    watch = Watch(cluster, lambda leader: progress.say(f"  {leader.node} leads{led} in term {leader.term}"))
+    try:
+        progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
+        watch.start()
+        await _start(cluster)
+        await asyncio.to_thread(watch.wait_leader)
+        records = list(unicode_records())
+        load = _Load(cluster, records, progress)
+        async with _client(cluster) as database:
+            await (load.run_with(trial, database) if trial else load.run(database))
+            proof.records, proof.acknowledged, proof.killed = len(records), len(load.acknowledged), load.killed
+            proof.write_stall_ms = round(load.stall_seconds * 1000.0, 1)
+            proof.writes_per_second = round(proof.acknowledged / load.seconds, 1)
+            await asyncio.to_thread(cluster.wait_caught_up)
+            proof.lost = await load.count_lost(database, "reading back")
+        await asyncio.to_thread(watch.wait_leader)
+        progress.say(f"  killing all {len(cluster.nodes)} nodes at once (SIGKILL), and starting them from their disks")
+        await asyncio.to_thread(cluster.kill_all)
+        await _start(cluster)
+        async with _client(cluster) as database:
+            proof.lost_after_restart = await load.count_lost(database, "reading again")
+            holders = await trial.take_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}
+        await asyncio.to_thread(cluster.wait_caught_up)
+        await asyncio.to_thread(watch.wait_leader)
+    finally:
+        await asyncio.to_thread(watch.stop)
+    _take_figures(proof, watch, cluster.nodes)
+    await _stop_and_compare(proof, cluster, holders, progress)
+    return proof
+
+
+async def _start(cluster: LocalProcesses) -> None:
+    """Start all nodes, and wait until each group has its leader."""
+    await asyncio.to_thread(cluster.start)
+    await asyncio.to_thread(cluster.wait_leader)
+    if cluster.sharding:
+        await asyncio.to_thread(cluster.wait_at_rest)
+
+
+async def _stop_and_compare(
+    proof: Proof, cluster: LocalProcesses, holders: Mapping[GroupId, Collection[NodeId]], progress: Progress
+) -> None:
+    """Stop the nodes, and note in `proof` whether the copies of each group on their disks are equal."""
+    endings = await asyncio.to_thread(cluster.stop)
+    progress.say("  stopped the nodes; comparing their copies on disk")
+    for node, code in endings.items():
+        if code != 0:
+            raise cluster.with_last_words(AegisError(f"{node} ended with exit code {code}"), node)
+    directories = {name: node.directory for name, node in cluster.nodes.items()}
+    groups = await asyncio.to_thread(compare_groups, directories, holders)
+    proof.replicas_equal = all(copies.equal for copies in groups.values())
+    proof.compared_index = sum(copies.index for copies in groups.values())
+    for group, copies in groups.items():
+        if not copies.equal:
+            progress.say(f"  the copies of group {group} differ: {_difference(copies)}")
+
+
+@asynccontextmanager
+async def _client(cluster: LocalProcesses) -> AsyncIterator[Client]:
+    async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
+        yield database
+
+
+class _Load:
+    """Puts every record, many under way at once, and does harm on the way."""
+
+    def __init__(self, cluster: LocalProcesses, records: Sequence[Record], progress: Progress) -> None:
+        self._cluster, self._records, self._progress = cluster, records, progress
+        # Keys whose put was answered. Only grows.
+        self.acknowledged: set[bytes] = set()
+        self.killed: NodeId = ""
+        self.seconds = 0.0
+        # The longest time between two acknowledged writes that followed one another.
+        self.stall_seconds = 0.0
+        self._last_acknowledged = 0.0
+        # The longest time that one write took. While one shard stalls, the others' writes are acknowledged.
+        self._slowest_seconds = 0.0
+        self._counters = Counters()
+        self._join_due, self._kill_due, self._start_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def run_with(self, trial: ShardTrial, database: Client) -> None:
+        """Do what `run` does while the nodes of `trial` join. The counters go on until its last move has ended."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._counters.run(database))
+            loading = tasks.create_task(self.run(database))
+            await self._join_due.wait()
+            await trial.start_joiners()
+            await loading
+            await trial.finish_changes(database)
+            self._counters.stop()
+        trial.figures.longest_stall_ms = round(max(self._slowest_seconds, self._counters.slowest_seconds) * 1000.0, 1)
+
+    async def count_lost(self, database: Client, what: str) -> int:
+        """Return how many acknowledged writes aren't found, or were applied twice."""
+        lost = await _count_lost(database, self._records, self.acknowledged, self._progress, what)
+        return lost + await self._counters.count_wrong(database)
+
+    async def run(self, database: Client) -> None:
+        """All records, then the restarted node has caught up."""
+        self._progress.begin("loading", len(self._records))
+        pending = iter(self._records)
+        began = self._last_acknowledged = time.monotonic()
+        async with asyncio.TaskGroup() as helpers:
+            showing = helpers.create_task(self._show())
+            helpers.create_task(self._harm())
+            async with asyncio.TaskGroup() as putting:
+                for _ in range(min(_IN_FLIGHT, len(self._records))):
+                    putting.create_task(self._put_each(database, pending))
+            self.seconds = time.monotonic() - began
+            showing.cancel()
+            self._progress.update(len(self.acknowledged))
+            self._progress.end()
+            for event in (self._join_due, self._kill_due, self._start_due):
+                event.set()
+
+    async def _put_each(self, database: Client, pending: Any) -> None:
+        join_at, kill_at, start_at = (int(len(self._records) * share) for share in (_JOIN_AT, _KILL_AT, _START_AT))
+        for key, value in pending:
+            began = time.monotonic()
+            await database.put(key, value)
+            now = time.monotonic()
+            self._slowest_seconds = max(self._slowest_seconds, now - began)
+            self.stall_seconds = max(self.stall_seconds, now - self._last_acknowledged)
+            self._last_acknowledged = now
+            self.acknowledged.add(key)
+            if len(self.acknowledged) == join_at:
+                self._join_due.set()
+            elif len(self.acknowledged) == kill_at:
+                self._kill_due.set()
+            elif len(self.acknowledged) == start_at:
+                self._start_due.set()
+
+    async def _harm(self) -> None:
+        """Kill the leader at 40 %, start it again at 60 %."""
+        await self._kill_due.wait()
+        leader = await asyncio.to_thread(self._cluster.leader)
+        if leader is None:
+            leader = await asyncio.to_thread(self._cluster.wait_leader)
+        await asyncio.to_thread(self._cluster.nodes[leader].kill)
+        self.killed = leader
+        self._progress.say(
+            f"  killed {leader}, the leader (SIGKILL), at {len(self.acknowledged):,} acknowledged writes"
+        )
+        await self._start_due.wait()
+        await asyncio.to_thread(self._cluster.nodes[leader].start)
+        self._progress.say(f"  started {leader} again at {len(self.acknowledged):,}")
+        await self._wait_reached(leader, await self._committed())
+        self._progress.say(f"  {leader} has caught up, at {len(self.acknowledged):,}")
+
+    async def _committed(self) -> dict[str, LogIndex]:
+        """Return what each group has committed by now, as far as the nodes that answer know."""
+        answers = filter(None, (await asyncio.to_thread(self._cluster.status)).values())
+        known = [(group, each["committed_index"]) for answer in answers for group, each in answer["groups"].items()]
+        return dict(sorted(known))
+
+    async def _wait_reached(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
+        """Wait until each replica of `node` has applied its entry in `indexes`; the load goes on meanwhile."""
+        deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
+        while time.monotonic() < deadline:
+            answer = (await asyncio.to_thread(self._cluster.status))[node]
+            if answer and all(
+                each["applied_index"] >= indexes.get(group, 0) for group, each in answer["groups"].items()
+            ):
+                return
+            await asyncio.sleep(_SHOW_SECONDS)
+        late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
+        raise self._cluster.with_last_words(late, node)
+
+    async def _show(self) -> None:
+        while True:
+            self._progress.update(len(self.acknowledged))
+            await asyncio.sleep(_SHOW_SECONDS)
+
+
+async def _count_lost(
+    database: Client, records: Sequence[Record], acknowledged: set[bytes], progress: Progress, what: str
+) -> int:
+    """How many acknowledged records a linearizable read doesn't find as they were written."""
+    progress.begin(what, len(records))
+    parts = iter(range(0, len(records), _READ_AT_ONCE))
+    lost = done = 0
+
+    async def read_parts() -> None:
+        nonlocal lost, done
+        for first in parts:
+            part = records[first : first + _READ_AT_ONCE]
+            found = await database.get_many([key for key, _ in part])
+            for (key, value), item in zip(part, found, strict=True):
+                lost += key in acknowledged and (item is None or item.value != value)
+            done += len(part)
+            progress.update(done)
+
+    async with asyncio.TaskGroup() as reading:
+        for _ in range(_READS_IN_FLIGHT):
+            reading.create_task(read_parts())
+    progress.end()
+    return lost
+
+
+def _take_figures(proof: Proof, watch: Watch, nodes: Collection[NodeId]) -> None:
+    """What the nodes said of themselves at the end."""
+    proof.leaders = tuple(watch.leaders)
+    proof.elections = len(watch.leaders)
+    proof.flushes = watch.flushes
+    newest = {node: status for (node, _), status in watch.statuses.items() if node in nodes}
+    proof.live_bytes = sum(status["disk"]["live_bytes"] for status in newest.values())
+    proof.allocated_bytes = sum(status["disk"]["allocated_bytes"] for status in newest.values())
+    some = next(iter(newest.values()), None)
+    if some is not None:
+        proof.filesystem, proof.loop = some["disk"]["filesystem"], some["loop"]
+
+
+def _difference(copies: Copies) -> str:
+    copies_by_node = ", ".join(f"{node} {digest} at {copies.reached[node]}" for node, digest in copies.digests.items())
+    return f"up to entry {copies.index}: {copies_by_node}"

@@ -1,0 +1,138 @@
+"""Where does a demo's cluster live? Its directory, and ports near the usual ones that nobody uses."""
+
+import json
+import socket
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.shard.map import Strategy
+from aegis_replication.transport.kinds import TransportKind, check_kind
+
+FIRST_PORT = 7480
+_STEP = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probes two
+_HTTP = 2
+_BLOCK = 100
+_PORTS_FILE = "ports.json"
+_SHARDS_FILE = "shards"  # holds their number, or "range"; a demo without shards has no such file
+_SHARDED_NODES_MAX = 9
+_RANGE_SPLIT_BYTES = 2 * 1024 * 1024  # so that the records of the proof fill several shards
+
+
+def demo_cluster(
+    directory: Path,
+    *,
+    nodes: int,
+    shards: int | None = None,
+    strategy: Strategy = "hash",
+    loop: str = "auto",
+    http: bool = False,
+    tls: bool = False,
+    transport: TransportKind = "tcp",
+    port: int | None = None,
+) -> LocalProcesses:
+    """The processes of a demo, not started; a directory that held one before gives it its ports again.
+
+    With `http` each has a port for probes, too. `port` is the first node's client port.
+
+    Raises ConfigError when those are in use, or the directory holds something else.
+    """
+    check_kind(transport, "--transport")
+    sharding = local_sharding(shards, nodes)
+    if sharding and strategy == "range":
+        sharding = replace(sharding, strategy=strategy, split_bytes=_RANGE_SPLIT_BYTES)
+    if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
+        raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
+    if not sharding and nodes not in (1, 3, 5, 7):
+        raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even node more adds no safety")
+    ports = _remembered_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
+    if port not in (None, ports[0]):
+        raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: leave --port out")
+    directory.mkdir(parents=True, exist_ok=True)
+    _remember_shards(directory, strategy if strategy == "range" else shards)
+    (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
+    return LocalProcesses(
+        directory,
+        count=nodes,
+        ports=ports,
+        sharding=sharding,
+        tls=tls,
+        transport=transport,
+        http_ports=[port + _HTTP for port in ports[::2]] if http else (),
+        options=("--loop", loop, "--cluster", "demo"),
+    )
+
+
+def can_serve_http() -> bool:
+    """Is what a port for probes needs installed?"""
+    return all(find_spec(package) is not None for package in ("h11", "prometheus_client"))
+
+
+def is_empty(directory: Path) -> bool:
+    """Is nothing there yet?"""
+    return not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
+
+
+def _remember_shards(directory: Path, shards: int | str | None) -> None:
+    """Note the number of shards, or "range", in a new demo's directory. Raises ConfigError if an old one differs."""
+    path = directory / _SHARDS_FILE
+    if shards and is_empty(directory):
+        path.write_text(f"{shards}\n")
+    held = path.read_text().strip() if path.exists() else ""
+    if held != str(shards or ""):
+        cure = "give --strategy range" if held == "range" else f"give --shards {held}" if held else "leave --shards out"
+        raise ConfigError(f"--data {directory} holds a demo with {held or 'no'} shards: {cure}")
+
+
+def _remembered_ports(directory: Path, nodes: int) -> list[int]:
+    if is_empty(directory):
+        return []
+    try:
+        ports = json.loads((directory / _PORTS_FILE).read_text())
+        if not isinstance(ports, list) or not all(isinstance(port, int) for port in ports):
+            raise ValueError("not a list of ports")
+    except (OSError, ValueError):
+        raise ConfigError(f"--data {directory}: not empty, and not a demo's: give a new directory") from None
+    if len(ports) != 2 * nodes:
+        raise ConfigError(f"--data {directory} holds a demo of {len(ports) // 2} nodes: give --nodes {len(ports) // 2}")
+    for port in ports:
+        if not _is_free(port):
+            raise ConfigError(
+                f"--data {directory}: its nodes have port {port}, which is in use: stop what runs there, or give "
+                "another directory"
+            )
+    return ports
+
+
+def _ports_at(first: int, nodes: int) -> list[int]:
+    """Return each node's client and peer port, from `first` on. Raises ConfigError if one can't be used."""
+    highest = 65535 - _STEP * (nodes - 1) - _HTTP
+    if not 1 <= first <= highest:
+        raise ConfigError(f"--port {first}: give 1 to {highest}")
+    ports = [first + _STEP * node + which for node in range(nodes) for which in (0, 1)]
+    for port in (*ports, *(each + _HTTP for each in ports[::2])):
+        if not _is_free(port):
+            raise ConfigError(f"--port {first}: the demo needs port {port}, which is in use or reserved: give another")
+    return ports
+
+
+def _choose_ports(nodes: int) -> list[int]:
+    """Return the ports of the first free block."""
+    for first in range(FIRST_PORT, FIRST_PORT + 20 * _BLOCK, _BLOCK):
+        with suppress(ConfigError):
+            return _ports_at(first, nodes)
+    raise ConfigError(f"no free ports between {FIRST_PORT} and {FIRST_PORT + 20 * _BLOCK}: stop what runs there")
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as one:
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as a server does: closed connections don't count
+        try:
+            one.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True

@@ -1,0 +1,1 @@
+"""Local node processes, and a proxy that injects network faults between them."""

@@ -1,0 +1,381 @@
+"""A proxy between the nodes of one machine, through which tests break their network on purpose.
+
+It needs no privileges: nodes are given the proxy's addresses as those of their peers. There is one port for each node,
+and the handshake says who calls, so all nodes can be given the same list. The proxy can't drop a SYN. It accepts every
+connection, and holds back its bytes and its end, as if they were lost on their way.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Final, TypeAlias
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.protocol.wire import LENGTH, MAGIC
+from aegis_replication.errors import ProtocolError
+from aegis_replication.transport.addresses import parse_address
+from aegis_replication.transport.handshake import take_hello
+from aegis_replication.transport.kinds import HTTP2_START
+from aegis_replication.transport.listening import Port, listen
+from aegis_replication.transport.sockets import as_transport, tune_socket
+
+HELD_BYTES_MAX: Final = 1024 * 1024
+"""How much of one connection waits in the proxy before it reads no more, so that the sender's socket fills up."""
+
+_DEAD_SECONDS: Final = 60.0
+
+Path: TypeAlias = tuple[NodeId, NodeId]
+"""The source and the target of bytes, whichever of the two has connected."""
+
+
+class LinkProxy:
+    """The connections between all nodes, which can be held, cut or slowed in each direction."""
+
+    def __init__(self, targets: Mapping[NodeId, str]) -> None:
+        """`targets` are the addresses at which the nodes really listen for their peers."""
+        self.targets = dict(targets)
+        self.addresses: dict[NodeId, str] = {}  # those that the nodes are to be given instead, after `start`
+        self._links = {(a, b): _Link() for a in self.targets for b in self.targets if a != b}
+        self.unknown = _Link()  # of callers that haven't said yet who they are
+        self._ports: list[Port] = []
+
+    async def start(self) -> None:
+        """Listen for each node, on a port that the system chooses."""
+        for node in self.targets:
+            await self._listen(node)
+
+    async def add(self, node: NodeId, target: str) -> str:
+        """Add a node that really listens at `target`. Returns the address that the others are to be given."""
+        for other in self.targets:
+            self._links[node, other], self._links[other, node] = _Link(), _Link()
+        self.targets[node] = target
+        return await self._listen(node)
+
+    async def _listen(self, node: NodeId) -> str:
+        """Listen for `node`, and return the address that the others are to be given."""
+        port = await listen(partial(_Caller, self, node), "127.0.0.1:0", what="proxy address", backlog=128)
+        self._ports.append(port)
+        self.addresses[node] = port.address
+        return port.address
+
+    async def stop(self) -> None:
+        """Close everything."""
+        for port in self._ports:
+            port.close()
+        for link in (self.unknown, *self._links.values()):
+            link.reset()
+        await asyncio.sleep(0)
+
+    # --- harm ---
+
+    def hold(self, source: NodeId, target: NodeId) -> None:
+        """Hold back all bytes from `source` to `target` until `heal`. Neither of them notices anything else."""
+        self._link(source, target).hold()
+
+    def cut(self, source: NodeId, target: NodeId) -> None:
+        """Reset the connections that carry bytes from `source` to `target`, and all new ones until `heal`."""
+        self._link(source, target).cut()
+
+    def slow(self, source: NodeId, target: NodeId, *, delay_ms: float = 0.0, bytes_per_second: float = 0.0) -> None:
+        """Delay bytes from `source` to `target`, and pass at most so many in a second (0: any number)."""
+        self._link(source, target).slow(delay_ms / 1000.0, bytes_per_second)
+
+    def isolate(self, node: NodeId) -> None:
+        """Hold every link to and from `node`."""
+        for source, target in self._links:
+            if node in (source, target):
+                self.hold(source, target)
+
+    def heal(self, paths: Iterable[Path] | None = None) -> None:
+        """End all harm to these paths, or to all of them, and send on what was held back."""
+        for path in self._links if paths is None else paths:
+            self._links[path].heal()
+
+    # --- what tests see ---
+
+    @property
+    def paths(self) -> list[Path]:
+        """All paths between two nodes."""
+        return sorted(self._links)
+
+    def held_bytes(self, source: NodeId, target: NodeId) -> int:
+        """Return how many bytes from `source` to `target` wait in the proxy."""
+        return sum(pipe.waiting_bytes for pipe in self._link(source, target).pipes)
+
+    def _link(self, source: NodeId, target: NodeId) -> "_Link":
+        """Return the link of a path that exists."""
+        link = self._links.get((source, target))
+        assert link is not None, f"no link from {source} to {target}: the nodes are {', '.join(self.targets)}"
+        return link
+
+    def links_between(self, source: NodeId, target: NodeId) -> "tuple[_Link, _Link] | None":
+        """Return both directions of a new connection from `source` to `target`; None if it is to be reset."""
+        there, back = self._links.get((source, target)), self._links.get((target, source))
+        if there is None or back is None or there.is_cut or back.is_cut:
+            return None
+        return there, back
+
+
+class _Link:
+    """One direction between two nodes: its state, and its connections."""
+
+    __slots__ = ("bytes_per_second", "delay_seconds", "free_at", "is_cut", "is_held", "opened", "pipes")
+
+    def __init__(self) -> None:
+        self.pipes: set[_Pipe] = set()
+        self.is_held = self.is_cut = False
+        self.delay_seconds = self.bytes_per_second = 0.0
+        self.free_at = 0.0  # when a link with a limit has sent what it was given
+        self.opened = asyncio.Event()
+        self.opened.set()
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether bytes pass at once."""
+        return not (self.is_held or self.delay_seconds or self.bytes_per_second)
+
+    def hold(self) -> None:
+        """Hold back all bytes."""
+        self.is_held = True
+        self.opened.clear()
+
+    def cut(self) -> None:
+        """Reset all connections, and let no new one be made."""
+        self.is_cut = True
+        self.reset()
+
+    def reset(self) -> None:
+        """Reset all connections."""
+        for pipe in [*self.pipes]:
+            pipe.reset()
+
+    def slow(self, delay_seconds: float, bytes_per_second: float) -> None:
+        """Delay bytes, and pass at most so many in a second."""
+        self.delay_seconds, self.bytes_per_second = delay_seconds, bytes_per_second
+
+    def heal(self) -> None:
+        """End all harm, and send on what was held back."""
+        self.is_held = self.is_cut = False
+        self.delay_seconds = self.bytes_per_second = self.free_at = 0.0
+        self.opened.set()
+        for pipe in [*self.pipes]:
+            pipe.send_all()
+
+    def arrival(self, now: float, size: int) -> float:
+        """Return when the last of `size` bytes arrives that are sent now."""
+        if self.bytes_per_second:
+            self.free_at = max(self.free_at, now) + size / self.bytes_per_second
+            now = self.free_at
+        return now + self.delay_seconds
+
+
+class _Pipe:
+    """One connection's bytes in one direction, from a socket that reads to a socket that writes."""
+
+    __slots__ = ("_ended", "_is_full", "_link", "_timer", "_waiting", "other", "sink", "source", "waiting_bytes")
+
+    def __init__(self, link: _Link) -> None:
+        self._link = link
+        self.source: asyncio.Transport | None = None
+        self.sink: asyncio.Transport | None = None  # None while the connection to the target isn't there yet
+        self.other: _Pipe  # the way back
+        # (when due, bytes), in the order they came.
+        self._waiting: deque[tuple[float, bytes]] = deque()
+        self.waiting_bytes = 0
+        self._is_full = False  # the sink takes no more for now
+        self._ended = False  # the source has closed; the sink is closed behind the last byte
+        self._timer: asyncio.TimerHandle | None = None
+        link.pipes.add(self)
+
+    def move_to(self, link: _Link) -> None:
+        """Suffer the harm of `link` from now on."""
+        self._link.pipes.discard(self)
+        self._link = link
+        link.pipes.add(self)
+
+    def take(self, data: bytes) -> None:
+        """Pass on bytes that the source has sent, or keep them until they are due."""
+        link = self._link
+        if self.sink is not None and link.is_plain and not self._waiting:
+            if not self.sink.is_closing():
+                self.sink.write(data)
+            return
+        self._waiting.append((link.arrival(_now(), len(data)), data))
+        self.waiting_bytes += len(data)
+        self.send_due()
+
+    def end(self) -> None:
+        """Close the sink behind the last byte, since the source has closed or was reset."""
+        self._ended = True
+        self.send_due()
+
+    def send_all(self) -> None:
+        """Pass on all that waits."""
+        self._waiting = deque((0.0, data) for _, data in self._waiting)
+        self.send_due()
+
+    def send_due(self) -> None:
+        """Pass on what is due, and come back for the rest."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        sink = self.sink
+        if sink is not None and not self._link.is_held:
+            now = _now()
+            while self._waiting and self._waiting[0][0] <= now:
+                _, data = self._waiting.popleft()
+                self.waiting_bytes -= len(data)
+                if not sink.is_closing():
+                    sink.write(data)
+            if self._waiting:
+                self._timer = asyncio.get_running_loop().call_at(self._waiting[0][0], self.send_due)
+            elif self._ended:
+                self._link.pipes.discard(self)
+                sink.close()
+        self._regulate()
+
+    def on_full(self, is_full: bool) -> None:
+        """Note whether the sink takes no more for now."""
+        self._is_full = is_full
+        self._regulate()
+
+    def _regulate(self) -> None:
+        """Read from the source only as fast as the bytes can be passed on."""
+        if self.source is None or self._ended:
+            return
+        if self._is_full or self.waiting_bytes >= HELD_BYTES_MAX:
+            self.source.pause_reading()
+        else:
+            self.source.resume_reading()
+
+    def reset(self) -> None:
+        """End the connection at both sides now. What waits is lost."""
+        for pipe in (self, self.other):
+            pipe._link.pipes.discard(pipe)
+            pipe._waiting.clear()
+            pipe.waiting_bytes = 0
+            pipe._ended = True
+            if pipe._timer is not None:
+                pipe._timer.cancel()
+            for transport in (pipe.source, pipe.sink):
+                if transport is not None:
+                    transport.abort()
+
+
+class _Side(asyncio.Protocol):
+    """One of the two sockets of a connection through the proxy. It reads for one pipe, and writes for the other."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self.reads: _Pipe | None = None
+        self.writes: _Pipe | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set the socket's options."""
+        self.transport = as_transport(transport)
+        tune_socket(self.transport, dead_seconds=_DEAD_SECONDS)
+
+    def attach(self, reads: _Pipe, writes: _Pipe) -> None:
+        """Let bytes pass from now on."""
+        self.reads, self.writes = reads, writes
+        reads.source = writes.sink = self.transport
+        writes.send_due()
+
+    def data_received(self, data: bytes) -> None:
+        """Pass bytes on."""
+        if self.reads is not None:
+            self.reads.take(data)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Close the other socket behind the last byte."""
+        if self.reads is not None:
+            self.reads.end()
+
+    def pause_writing(self) -> None:
+        """Read no more at the other socket."""
+        if self.writes is not None:
+            self.writes.on_full(True)
+
+    def resume_writing(self) -> None:
+        """Read on at the other socket."""
+        if self.writes is not None:
+            self.writes.on_full(False)
+
+
+class _Caller(_Side):
+    """A connection that a node has made. Its handshake says which node it is, and then the target is called."""
+
+    def __init__(self, proxy: LinkProxy, target: NodeId) -> None:
+        super().__init__()
+        self._proxy, self._target = proxy, target
+        self._start = bytearray()  # the caller's bytes up to its handshake
+        self._is_known = False  # the handshake has come
+        self._pipes = there, back = _Pipe(proxy.unknown), _Pipe(proxy.unknown)
+        there.other, back.other = back, there
+        self._calling: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Let the caller's bytes gather in its pipe."""
+        super().connection_made(transport)
+        self.attach(*self._pipes)
+
+    def data_received(self, data: bytes) -> None:
+        """Find the connection's links by the handshake, and pass on all bytes from its first one.
+
+        Over gRPC the handshake comes only after the target has answered. Until then bytes pass unharmed.
+        """
+        there, back = self._pipes
+        if not self._is_known:
+            self._start += data
+            try:
+                self._find_links()
+            except ProtocolError:
+                there.reset()
+                return
+        there.take(data)
+        if self._calling is None and (self._is_known or self._start.startswith(HTTP2_START)):
+            self._calling = asyncio.get_running_loop().create_task(self._call(there, back))
+
+    def _find_links(self) -> None:
+        """Move the pipes to the caller's links once it has said who it is. Raises ProtocolError if it gets none."""
+        first = self._start.find(MAGIC) - LENGTH.size - 1 if self._start.startswith(HTTP2_START) else 0
+        if first < 0 or (hello := take_hello(self._start[first:])) is None:
+            if len(self._start) > HELD_BYTES_MAX:
+                raise ProtocolError("no handshake")
+            return
+        links = self._proxy.links_between(hello.node, self._target)
+        if links is None:
+            raise ProtocolError("the link is cut")
+        self._is_known = True
+        for pipe, link in zip(self._pipes, links):
+            pipe.move_to(link)
+
+    async def _call(self, there: _Pipe, back: _Pipe) -> None:
+        """Connect to the target, as soon as bytes may pass in both directions."""
+        for pipe in (there, back):
+            await pipe._link.opened.wait()
+        host, port = parse_address(self._proxy.targets[self._target], what="target")  # an IP address, on this machine
+        try:
+            _, callee = await asyncio.get_running_loop().create_connection(_Side, host, port)
+        except OSError:
+            there.reset()
+            return
+        if there not in there._link.pipes:  # the connection was reset meanwhile
+            callee.transport.abort()
+            return
+        callee.attach(back, there)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Close the target's socket, or give up to connect to it."""
+        super().connection_lost(error)
+        if self.writes is not None and self.writes.source is None:  # the caller gave up before the target was reached
+            if self._calling is not None:
+                self._calling.cancel()
+            self.writes.reset()
+
+
+def _now() -> float:
+    """Return the event loop's time in seconds."""
+    return asyncio.get_running_loop().time()

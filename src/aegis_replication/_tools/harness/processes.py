@@ -1,0 +1,439 @@
+"""Clusters of node processes on this machine, for `aegis demo`, `aegis bench`, `aegis verify` and tests.
+
+All calls block: use them in scripts, not on an event loop.
+"""
+
+import atexit
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.rpc.blocking import Connection as Connection
+from aegis_replication._client.rpc.blocking import ask_overview as ask_overview
+from aegis_replication._client.rpc.blocking import ask_status as ask_status
+from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._server.observability.rows import home_of
+from aegis_replication.errors import AegisError, InvalidArgument, Unavailable
+from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.transport.kinds import (
+    TransportKind,
+    check_kind,
+    with_scheme,
+)
+from aegis_replication.transport.tls import Tls
+
+_LOOPBACK = "127.0.0.1"
+_RESERVED_MAX = 100
+_reserved: deque[socket.socket] = deque()  # bound to ports of `free_ports`, so that no other program gets them
+
+
+def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
+    """Return the settings that `--shards` stands for on so many local nodes. Raises InvalidArgument."""
+    if shards is None:
+        return None
+    if not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(
+            f"--shards {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
+        )
+    return Sharding(shard_count=shards, replication_factor=min(nodes, Sharding().replication_factor))
+
+
+@atexit.register
+def _release_ports() -> None:
+    """Close the sockets that reserve the ports of `free_ports`."""
+    while _reserved:
+        _reserved.pop().close()
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ports that are free, and stay so until a hundred more were asked for.
+
+    This process keeps a socket bound to each, so that the system gives them to no other program. Linux lets a server
+    listen there all the same if it sets SO_REUSEADDR, as asyncio's servers do. On other systems the ports are free now,
+    and nothing keeps them so.
+    """
+    sockets = [socket.socket() for _ in range(count)]
+    for one in sockets:
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        one.bind((_LOOPBACK, 0))
+    ports = [one.getsockname()[1] for one in sockets]
+    _reserved.extend(sockets)
+    while len(_reserved) > (_RESERVED_MAX if sys.platform == "linux" else 0):
+        _reserved.popleft().close()
+    return ports
+
+
+class NodeProcess:
+    """One node as an operating-system process with a directory of its own."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        directory: Path,
+        *,
+        client_address: str,
+        peer_address: str,
+        peers: Mapping[NodeId, str],
+        join: str = "",
+        http_address: str = "",
+        options: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+        launcher: Sequence[str] = (),
+    ) -> None:
+        self.node, self.directory = node, directory
+        self.client_address, self.peer_address = client_address, peer_address
+        self.peers = dict(peers)
+        self.join = join  # client addresses of the cluster that the node asks to be added; "": it founds one with peers
+        self.http_address = http_address  # where probes connect; "": nowhere
+        self.options = list(options)
+        self.environment = dict(environment or {})
+        self.launcher = list(launcher) or [sys.executable, "-m", "aegis_replication.cli.main"]
+        self.process: subprocess.Popen[bytes] | None = None
+        self.log_path = directory.with_name(directory.name + ".log")
+
+    def command(self) -> list[str]:
+        """Return the command line that runs this node. Without an option the node goes by what its directory says."""
+        peers = ",".join(f"{node}={address}" for node, address in sorted(self.peers.items()))
+        return [
+            *self.launcher,
+            *("node", "start", "--name", self.node, "--data", str(self.directory)),
+            *("--listen", self.client_address),
+            *(("--peer-listen", self.peer_address) if self.peer_address else ()),
+            *(("--join", self.join) if self.join else ("--peers", peers) if peers else ()),
+            *(("--http", self.http_address) if self.http_address else ()),
+            *self.options,
+        ]
+
+    def start(self) -> None:
+        """Start the process. It serves clients a moment later."""
+        assert self.process is None or self.process.poll() is not None, f"{self.node} runs already"
+        self.directory.parent.mkdir(parents=True, exist_ok=True)
+        with self.log_path.open("ab") as log:
+            self.process = subprocess.Popen(
+                self.command(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env={**os.environ, **self.environment},
+                start_new_session=True,  # a Ctrl-C in the terminal is the caller's to handle
+            )
+
+    @property
+    def pid(self) -> int:
+        """The number of the process."""
+        assert self.process is not None, f"{self.node} was never started"
+        return self.process.pid
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process was started and hasn't ended."""
+        return self.process is not None and self.process.poll() is None
+
+    def kill(self) -> None:
+        """End the process as `kill -9` does, and wait until it has ended."""
+        self._end(signal.SIGKILL)
+
+    def terminate(self, timeout: float = 20.0) -> int:
+        """Stop the process by SIGTERM, and return its exit code. It is killed if it doesn't stop within `timeout`."""
+        return self._end(signal.SIGTERM, timeout)
+
+    def _end(self, number: signal.Signals, timeout: float = 20.0) -> int:
+        """Send a signal, wait for the end, and return the exit code; 0 if the process was never started."""
+        if self.process is None:
+            return 0
+        if self.process.poll() is None:
+            self.process.send_signal(number)
+        try:
+            return self.process.wait(timeout)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            return self.process.wait()
+
+    def last_words(self, lines: int = 5) -> str:
+        """Return the last lines of the node's log, for an error message."""
+        try:
+            text = self.log_path.read_text(errors="replace")
+        except OSError:
+            return "(no log)"
+        return "\n".join(text.splitlines()[-lines:]) or "(an empty log)"
+
+    def cpu_seconds(self) -> float:
+        """Return the user and system time that the process has used (Linux)."""
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def resident_bytes(self) -> int:
+        """Return how much memory the process uses now; 0 if it has ended, and on other systems than Linux."""
+        try:
+            pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
+        except OSError:
+            return 0
+        return int(pages) * os.sysconf("SC_PAGE_SIZE")
+
+
+class LocalProcesses:
+    """A cluster of node processes on this machine, called n1, n2 and so on, each with a directory below `directory`.
+
+    `ports` are two for each node, one for clients and one for the other nodes; without them, free ones are chosen.
+    `http_ports` are one for each node's probes, or none. With `sharding` the cluster has shards, and the nodes say that
+    they stand on hosts of their own: n1 on h1, and so on. With `tls` the nodes require TLS, with certificates that are
+    made in `directory`/certs; the attribute `tls` then holds the settings of the client "admin".
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        count: int = 3,
+        ports: Sequence[int] = (),
+        http_ports: Sequence[int] = (),
+        sharding: Sharding | None = None,
+        tls: bool = False,
+        transport: TransportKind = "tcp",
+        options: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+        launcher: Sequence[str] = (),
+    ) -> None:
+        names = [f"n{number}" for number in range(1, count + 1)]
+        chosen = list(ports) or free_ports(2 * count)
+        clients = {name: f"{_LOOPBACK}:{chosen[2 * i]}" for i, name in enumerate(names)}
+        peers = {name: f"{_LOOPBACK}:{chosen[2 * i + 1]}" for i, name in enumerate(names)}
+        http_addresses = {name: f"{_LOOPBACK}:{port}" for name, port in zip(names, http_ports)}
+        self.directory, self.sharding = directory, sharding
+        check_kind(transport, "--transport")
+        self.transport = transport
+        if transport != "tcp":
+            options = [*options, "--transport", transport]
+        self.tls = Tls(self._certificate("client", "admin")) if tls else None
+        self.nodes = {
+            name: NodeProcess(
+                name,
+                directory / name,
+                client_address=clients[name],
+                peer_address=peers[name],
+                peers=peers,
+                http_address=http_addresses.get(name, ""),
+                options=options,
+                environment={**(environment or {}), **self._shard_settings(name), **self._tls_settings(name)},
+                launcher=launcher,
+            )
+            for name in names
+        }
+
+    def _certificate(self, role: Literal["node", "client"], name: str) -> str:
+        """Issue a certificate, and return its path. The authority is made at the first call."""
+        from aegis_replication.transport.certificates import Authority
+
+        directory = self.directory / "certs"
+        authority = Authority(directory) if directory.exists() else Authority.create(directory)
+        return str(authority.issue(role, name, renew=True).cert)
+
+    def _tls_settings(self, name: NodeId) -> dict[str, str]:
+        """Return the environment variable that gives the node `name` a new certificate; none without TLS."""
+        return {"AEGIS_NODE__TLS_CERT": self._certificate("node", name)} if self.tls else {}
+
+    def _shard_settings(self, name: NodeId) -> dict[str, str]:
+        """Return the environment variables that tell the node `name` its host and `sharding`."""
+        if self.sharding is None:
+            return {}
+        return {
+            "AEGIS_NODE__HOST": f"h{name.removeprefix('n')}",
+            "AEGIS_SHARDING__STRATEGY": self.sharding.strategy,
+            "AEGIS_SHARDING__SHARD_COUNT": str(self.sharding.shard_count),
+            "AEGIS_SHARDING__AUTO_REBALANCE": str(self.sharding.auto_rebalance).lower(),
+            "AEGIS_SHARDING__REPLACE_AFTER": str(self.sharding.replace_after_ms),
+            "AEGIS_SHARDING__SPLIT_BYTES": str(self.sharding.split_bytes),
+            "AEGIS_REPLICATION__REPLICATION_FACTOR": str(self.sharding.replication_factor),
+        }
+
+    @property
+    def endpoints(self) -> str:
+        """The addresses of all nodes for clients, as `connect` takes them."""
+        return ",".join(node.client_address for node in self.nodes.values())
+
+    @property
+    def url(self) -> str:
+        """The endpoints with the scheme of the nodes' transport."""
+        return f"{'aegis' if self.transport == 'tcp' else 'grpc'}://{self.endpoints}"
+
+    def url_of(self, node: NodeProcess) -> str:
+        """Return the address of one node as `Connection` takes it."""
+        return with_scheme(self.transport, node.client_address)
+
+    def add(self, name: NodeId) -> NodeProcess:
+        """Add one more node, which isn't started yet. When it is, it asks the nodes that run now to add it."""
+        client, peer = free_ports(2)
+        any_node = next(iter(self.nodes.values()))
+        node = NodeProcess(
+            name,
+            self.directory / name,
+            client_address=f"{_LOOPBACK}:{client}",
+            peer_address=f"{_LOOPBACK}:{peer}",
+            peers={},
+            join=",".join(each.client_address for each in self.nodes.values() if each.is_running),
+            options=any_node.options,
+            environment={**any_node.environment, **self._shard_settings(name), **self._tls_settings(name)},
+            launcher=any_node.launcher,
+        )
+        self.nodes = {**self.nodes, name: node}  # a new dict, since another thread may be iterating over the old one
+        return node
+
+    def forget(self, name: NodeId) -> None:
+        """Kill a node that isn't a member any more, and forget it."""
+        self.nodes[name].kill()
+        self.nodes = {other: node for other, node in self.nodes.items() if other != name}
+
+    def start(self) -> None:
+        """Start every node that doesn't run."""
+        for node in self.nodes.values():
+            if not node.is_running:
+                node.start()
+
+    def status(
+        self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0
+    ) -> dict[NodeId, dict[str, Any] | None]:
+        """Return the status of each node, or of those `asked`; None for one that gives no answer within `timeout`."""
+        answers: dict[NodeId, dict[str, Any] | None] = {}
+        nodes = self.nodes
+        for name in nodes if asked is None else asked:
+            node = nodes[name]
+            try:
+                answers[name] = (
+                    ask_status(self.url_of(node), timeout=timeout, tls=self.tls) if node.is_running else None
+                )
+            except AegisError:
+                answers[name] = None
+        return answers
+
+    def leader(self, *, timeout: float = 2.0) -> NodeId | None:
+        """Return the node that says it leads in the highest term; None if none does. Each has `timeout` to answer."""
+        best: tuple[int, NodeId] | None = None
+        for name, answer in self.status(timeout=timeout).items():
+            group = home_of(answer) if answer else None
+            if group and group["role"] == "leader" and (best is None or group["term"] > best[0]):
+                best = (group["term"], name)
+        return best[1] if best else None
+
+    def terms(self, asked: Iterable[NodeId] | None = None) -> dict[int, int]:
+        """Return the highest term of each group on all nodes that answer, or on those `asked`."""
+        replicas = [each for answer in self.status(asked).values() if answer for each in answer["groups"].items()]
+        return dict(sorted((int(group), replica["term"]) for group, replica in replicas))
+
+    def wait_leader(self, *, timeout: float = 30.0) -> NodeId:
+        """Wait until a node leads, and return its name. Raises Unavailable, with the end of all logs, if none does."""
+        for _ in _until(timeout):
+            leader = self.leader()
+            if leader is not None:
+                return leader
+            ended = [node for node in self.nodes.values() if node.process is not None and not node.is_running]
+            if len(ended) == len(self.nodes):
+                break
+        raise self.with_last_words(Unavailable(f"no leader within {timeout:.0f} s"), *self.nodes)
+
+    def wait_answering(self, name: NodeId, *, timeout: float = 30.0) -> NodeId | None:
+        """Wait until a node that was started answers and follows a leader, and return the leader.
+
+        While less than a majority of the nodes runs, nobody can lead: it returns None as soon as the node answers then.
+        Raises Unavailable, with the end of the node's log, if the node ends or that takes too long.
+        """
+        node, said = self.nodes[name], "gave no answer"
+        for _ in _until(timeout):
+            if not node.is_running:
+                raise self.with_last_words(Unavailable(f"{name} has ended"), name)
+            answer = self.status([name])[name]
+            if answer is None:
+                continue
+            leader: NodeId | None = home_of(answer)["leader"]
+            running = sum(each.is_running for each in self.nodes.values())
+            if leader is not None or 2 * running <= len(self.nodes):
+                return leader
+            said = "answers, and follows no leader"
+        raise self.with_last_words(Unavailable(f"{name} {said} after {timeout:.0f} s"), name)
+
+    def wait_caught_up(self, *, timeout: float = 60.0) -> None:
+        """Wait until every running node has applied all its logs. Raises Unavailable if that takes too long."""
+        positions: list[str] = []
+        for _ in _until(timeout):
+            nodes = self.nodes
+            answers = {name: answer for name, answer in self.status(nodes).items() if nodes[name].is_running}
+            positions = list(_lagging(answers))
+            if answers and not positions:
+                return
+        raise Unavailable(
+            f"some nodes have not caught up after {timeout:.0f} s (entries applied/in the log): {', '.join(positions)}"
+        )
+
+    def overview(self) -> ShardOverview | None:
+        """Return the shards as the catalog's leader sees them; None while no leader says."""
+        leader = self.leader()
+        try:
+            return ask_overview(self.url_of(self.nodes[leader]), tls=self.tls) if leader else None
+        except Unavailable:
+            return None
+
+    def wait_at_rest(self, *, timeout: float = 120.0) -> ShardOverview:
+        """Wait until the catalog's leader hears the running nodes, no shard moves, and each has its wanted leader.
+
+        Raises Unavailable, with the end of all logs, if that takes too long.
+        """
+        for _ in _until(timeout, pause=0.1):
+            overview = self.overview()
+            running = {name for name, node in self.nodes.items() if node.is_running}
+            if overview and overview.is_at_rest and running == {row.node for row in overview.nodes if row.is_answering}:
+                return overview
+        raise self.with_last_words(Unavailable(f"the shards aren't at rest after {timeout:.0f} s"), *self.nodes)
+
+    def with_last_words(self, error: AegisError, *names: NodeId) -> AegisError:
+        """Return `error` with a note for each of the last lines in the logs of the nodes `names`."""
+        for name in names:
+            error.add_note(f"the log of {name} ends with:")
+            for line in self.nodes[name].last_words().splitlines():
+                error.add_note(f"  {line}")
+        return error
+
+    def kill_all(self) -> None:
+        """End all nodes as `kill -9` does, all at the same time."""
+        for node in self.nodes.values():
+            if node.process is not None and node.is_running:
+                node.process.send_signal(signal.SIGKILL)
+        for node in self.nodes.values():
+            node.kill()
+
+    def stop(self) -> dict[NodeId, int]:
+        """Stop all nodes by SIGTERM, and return their exit codes."""
+        for node in self.nodes.values():
+            if node.process is not None and node.is_running:
+                node.process.send_signal(signal.SIGTERM)
+        return {name: node.terminate() for name, node in self.nodes.items()}
+
+    def __enter__(self) -> "LocalProcesses":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill_all()
+
+
+def _lagging(answers: Mapping[NodeId, Mapping[str, Any] | None]) -> Iterator[str]:
+    """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
+    yield from (f"{name} gives no answer" for name, answer in answers.items() if answer is None)
+    replicas = [(name, *each) for name, answer in answers.items() if answer for each in answer["groups"].items()]
+    ends = dict(sorted((group, replica["last_index"]) for _, group, replica in replicas if replica["role"] == "leader"))
+    for name, group, replica in replicas:
+        if not replica["applied_index"] == ends.get(group) == replica["last_index"]:
+            yield f"{name} {replica['applied_index']}/{replica['last_index']} of group {group}"
+
+
+def _until(timeout: float, pause: float = 0.02) -> Iterator[None]:
+    """Yield again and again, with a short pause between, until `timeout` seconds are over."""
+    deadline = time.monotonic() + timeout
+    while time.monotonic() < deadline:
+        yield
+        time.sleep(pause)

@@ -1,0 +1,160 @@
+"""How do members come, go and lose their disks while trouble goes on? As operators have it done, one after another."""
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.client import Client, connect
+from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
+from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import (
+    DeadlineExceeded,
+    LearnerLags,
+    OutcomeUnknown,
+    Retryable,
+    UnknownMember,
+    WouldLoseQuorum,
+)
+
+CLUSTER: Final = "verify"
+
+_ASK_SECONDS: Final = 5.0
+_PAUSE_SECONDS: Final = 0.1
+
+
+def trouble_path(cluster: LocalProcesses, name: NodeId) -> Path:
+    """The file that says what is wrong with a node."""
+    return cluster.directory / f"trouble-{name}.json"
+
+
+class Changes:
+    """What an operator does. Each change is asked for until it has come about: meanwhile leaders may be killed."""
+
+    def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, down: set[NodeId]) -> None:
+        self._cluster, self._proxy = cluster, proxy
+        self._down = down  # whom nobody but the one who put it there may start
+        self._nodes_made = len(cluster.nodes)
+        self._options = next(iter(cluster.nodes.values())).options
+        # One lost disk after another: the next only when the copies of the last are made up for.
+        self._turn = asyncio.Lock()
+
+    @property
+    def is_moving_shards(self) -> bool:
+        """Whether a change of a sharded cluster is under way. These take too long for others to queue behind them."""
+        return self._cluster.sharding is not None and self._turn.locked()
+
+    async def wipe(self, victim: NodeId) -> None:
+        """`victim` comes back with an empty disk: it is refused, and says why, until it is removed and added anew."""
+        async with self._turn:
+            victim = self._member(victim)
+            await self._ask(lambda operator: _directory_known(operator, victim))
+            await self._wait_replicated()
+            node = await self._take_down(victim)
+            await asyncio.to_thread(shutil.rmtree, node.directory)
+            said = node.log_path.stat().st_size
+            node.start()
+            self._down.discard(victim)
+            await _wait(lambda: b"aegis node remove %b" % victim.encode() in node.log_path.read_bytes()[said:])
+            await self._ask(lambda operator: operator.remove_node(victim))
+            await self._ask(lambda operator: operator.add_node(victim, self._proxy.addresses[victim]))
+
+    async def change(self, how: str, victim: NodeId, lasts_s: float) -> None:
+        """One voter is replaced, or one more comes and goes, or one goes and another comes."""
+        async with self._turn:
+            victim = self._member(victim)
+            await self._wait_replicated()
+            match how:
+                case "replaced" | "added" if self._cluster.sharding is not None:
+                    new = await self._start_new()
+                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+                    await asyncio.sleep(lasts_s)
+                    await self._decommission(victim if how == "replaced" else new)
+                case "replaced":
+                    new = await self._start_new("--learner")
+                    await self._ask(lambda operator: operator.replace_node(victim, new, self._proxy.addresses[new]))
+                    await self._forget(victim)
+                case "added":
+                    new = await self._start_new()
+                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+                    await asyncio.sleep(lasts_s)
+                    await self._remove(new)
+                case _:
+                    await self._remove(victim)
+                    new = await self._start_new()
+                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+
+    def _member(self, name: NodeId) -> NodeId:
+        """That one, or another if it was replaced or removed while its turn had not come."""
+        return name if name in self._cluster.nodes else min(self._cluster.nodes)
+
+    async def _start_new(self, *options: str) -> NodeId:
+        self._nodes_made += 1
+        name = f"n{self._nodes_made}"
+        node = self._cluster.add(name)
+        address = await self._proxy.add(name, node.peer_address)
+        node.options = [*self._options, *options, "--peer-advertise", address]
+        node.environment[ENVIRONMENT] = str(trouble_path(self._cluster, name))
+        node.start()
+        return name
+
+    async def _remove(self, name: NodeId) -> None:
+        await self._ask(lambda operator: operator.remove_node(name))
+        await self._forget(name)
+
+    async def _decommission(self, name: NodeId) -> None:
+        """Move all shards away from a node, and remove it."""
+        with suppress(UnknownMember):  # an earlier attempt has removed it
+            await self._ask(lambda operator: Cluster(operator).decommission(name, timeout=_ASK_SECONDS))
+        await self._forget(name)
+
+    async def _wait_replicated(self) -> None:
+        """Wait until each shard has all its copies, and none moves: only then can any node be spared."""
+        while self._cluster.sharding is not None:
+            overview = await asyncio.to_thread(self._cluster.overview)
+            if overview and not (overview.under_replicated or overview.moving or overview.planned):
+                return
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _forget(self, name: NodeId) -> None:
+        await self._take_down(name)
+        self._cluster.forget(name)
+        self._down.discard(name)
+
+    async def _take_down(self, name: NodeId) -> NodeProcess:
+        """Kill it, and keep others from starting it again."""
+        await _wait(lambda: name not in self._down)
+        self._down.add(name)
+        node = self._cluster.nodes[name]
+        await asyncio.to_thread(node.kill)
+        return node
+
+    async def _ask(self, change: Callable[[Client], Awaitable[object]]) -> None:
+        while True:
+            try:
+                async with connect(self._cluster.url, cluster=CLUSTER, timeout=_ASK_SECONDS) as operator:
+                    await change(operator)
+                return
+            except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded):
+                await asyncio.sleep(_PAUSE_SECONDS)
+
+
+async def _wait(is_so: Callable[[], bool]) -> None:
+    for _ in iter(is_so, True):
+        await asyncio.sleep(_PAUSE_SECONDS)
+
+
+async def _directory_known(operator: Client, node: NodeId) -> None:
+    """Returns once all members know which data directory is the node's: they can't tell another from it before."""
+    while True:
+        members = await operator.members()
+        row = members.find(node)
+        is_told = all(each.match_index >= members.configuration_index for each in members.members)
+        if row is not None and row.incarnation and is_told:
+            return
+        await asyncio.sleep(_PAUSE_SECONDS)

@@ -1,0 +1,296 @@
+"""Who carries out the faults? Each on its own task, and at the end everything is made well again."""
+
+import asyncio
+import os
+import signal
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.link_proxy import Path as Link
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
+from aegis_replication._tools.verify.changes import CLUSTER, Changes, trouble_path
+from aegis_replication._tools.verify.faulty_node import Trouble
+from aegis_replication._tools.verify.flood import GROWTH_BYTES_MAX, flood, watch_growth
+from aegis_replication._tools.verify.plan import Fault
+from aegis_replication._tools.verify.stalls import Watch
+
+_CHECK_SECONDS: Final = 0.2  # how often it is looked whether a node has ended by itself
+_RESTART_SECONDS: Final = 0.5
+_ASK_SECONDS: Final = 0.2  # for a node to say whether it leads: one that is paused doesn't
+_HUNG_SECONDS: Final = 90.0  # after the last fault has begun all must be over: changes of members wait for others
+
+Say = Callable[[str], None]
+
+
+class Nemesis:
+    """Strikes a cluster of processes whose peers talk by a proxy."""
+
+    def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, say: Say = lambda _: None) -> None:
+        self._cluster, self._proxy, self._say = cluster, proxy, say
+        # How often each kind was really done.
+        self.done: Counter[str] = Counter()
+        # Nodes that ended by themselves, with their last words: on a bad disk they may, else they must not.
+        self.ended: list[str] = []
+        # What no fault excuses.
+        self.wrong: list[str] = []
+        # Killed, to be started again by whoever killed them.
+        self._down: set[NodeId] = set()
+        self.watch = Watch(cluster)
+        # How many faults of now are on a link; the last one to end makes it well.
+        self._broken: Counter[Link] = Counter()
+        self._trouble: dict[NodeId, Trouble] = {}
+        self._changes = Changes(cluster, proxy, self._down)
+
+    @property
+    def _names(self) -> list[NodeId]:
+        return sorted(self._cluster.nodes)
+
+    async def run(self, faults: Sequence[Fault]) -> None:
+        """All faults in their time; ends when the last is over. Then, and when cancelled, call `heal`."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        async with asyncio.TaskGroup() as group:
+            watching = group.create_task(self._restart_ended())
+            strikes = []
+            for fault in faults:
+                await asyncio.sleep(max(0.0, began + fault.at_s - loop.time()))
+                strikes.append(group.create_task(self._strike(fault), name=f"{fault.kind} {fault.how}".strip()))
+            if strikes:
+                _, hanging = await asyncio.wait(strikes, timeout=_HUNG_SECONDS)
+                for strike in hanging:
+                    self.wrong.append(f"{strike.get_name()} is not over after {_HUNG_SECONDS:.0f} s")
+                    strike.cancel()
+            watching.cancel()
+
+    async def heal(self) -> None:
+        """Nothing is wrong any more: all nodes run, all links and disks are good."""
+        self._proxy.heal()
+        self._broken.clear()
+        self.watch.silent.clear()
+        for name in self._names:
+            trouble_path(self._cluster, name).unlink(missing_ok=True)
+            self._signal(name, signal.SIGCONT)
+        self.watch.paused.clear()
+        self._down.clear()
+        await asyncio.to_thread(self._cluster.start)
+
+    async def _strike(self, fault: Fault) -> None:
+        names = self._names
+        victim = names[fault.victim % len(names)]
+        if fault.hits_leader:
+            leader = await asyncio.to_thread(self._cluster.leader, timeout=_ASK_SECONDS)
+            names = self._names
+            victim = leader if leader in names else names[fault.victim % len(names)]
+        other = names[fault.other % len(names)]
+        if other == victim:
+            other = names[(names.index(victim) + 1) % len(names)]
+        if fault.kind in ("wiped-disk", "members") and self._changes.is_moving_shards:
+            return
+        self.done[fault.kind] += 1
+        words = " ".join(filter(None, (fault.kind, fault.how)))
+        self._say(f"  {fault.at_s:6.1f} s  {words} {victim} for {fault.lasts_s:.2f} s")
+        told = f"{words} {victim} at {fault.at_s:.1f} s"
+        self.watch.faults.append(told)
+        try:
+            await _STRIKES[fault.kind](self, fault, victim, other)
+        finally:
+            self.watch.faults.remove(told)
+
+    # --- processes ---
+
+    async def _kill(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        victims = self._names if fault.how == "all" else [victim]
+        mine = [name for name in victims if name not in self._down]
+        self._down.update(mine)
+        for name in mine:
+            self._signal(name, signal.SIGKILL)
+        for name in mine:
+            await asyncio.to_thread(self._cluster.nodes[name].kill)
+        await asyncio.sleep(fault.lasts_s)
+        for name in mine:
+            await asyncio.to_thread(_start, self._cluster.nodes[name])
+            self._down.discard(name)
+
+    async def _pause(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        node, paused = self._cluster.nodes[victim], self.watch.paused
+        process = node.pid if node.is_running else 0
+        self._signal(victim, signal.SIGSTOP)
+        paused[process] += 1
+        await asyncio.sleep(fault.lasts_s)
+        paused[process] -= 1
+        if not paused[process] and process and node.pid == process:  # else it was killed meanwhile
+            self._signal(victim, signal.SIGCONT)
+
+    def _signal(self, name: NodeId, number: signal.Signals) -> None:
+        """Send it if the node runs."""
+        node = self._cluster.nodes.get(name)
+        if node is not None and node.is_running:
+            os.kill(node.pid, number)
+
+    async def _restart_ended(self) -> None:
+        """A node that ended by itself starts again a little later, as an operator or systemd would have it."""
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            for name, node in self._cluster.nodes.items():
+                if node.is_running or name in self._down or node.process is None:
+                    continue
+                words = f"{name} ended with exit code {node.process.poll()}: {node.last_words(1)}"
+                self.ended.append(words)
+                if "bug of ours" in words:
+                    self.wrong.append(words)
+                await asyncio.sleep(_RESTART_SECONDS)
+                if name not in self._down and self._cluster.nodes.get(name) is node:
+                    await asyncio.to_thread(_start, node)
+
+    # --- links ---
+
+    async def _partition(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+        links = self._links(fault.how, victim, other)
+        break_one = self._proxy.cut if fault.how == "reset" else self._proxy.hold
+        if fault.how != "flapping":
+            await self._broken_for(links, break_one, fault.lasts_s)
+            return
+        loop = asyncio.get_running_loop()
+        until = loop.time() + fault.lasts_s
+        while loop.time() < until:
+            await self._broken_for(links, break_one, fault.amount)
+            await asyncio.sleep(fault.amount)
+
+    def _links(self, how: str, victim: NodeId, other: NodeId) -> list[Link]:
+        names = self._names
+        paths = [(a, b) for a, b in self._proxy.paths if a in names and b in names]
+        match how:
+            case "one-way":
+                return [(victim, other)]
+            case "one-way-to-all":
+                return [(source, target) for source, target in paths if target == victim]
+            case "one-link":
+                return [(victim, other), (other, victim)]
+            case "halves":
+                half = names[: len(names) // 2]
+                return [(a, b) for a, b in paths if (a in half) != (b in half)]
+            case "ring" if len(names) > 3:  # everybody reaches two others; below five nodes that is no majority
+                steps = {(a, b): abs(names.index(a) - names.index(b)) for a, b in paths}
+                return [path for path in paths if 1 < steps[path] < len(names) - 1]
+            case _:
+                return [path for path in paths if victim in path]
+
+    async def _broken_for(self, links: Sequence[Link], break_one: Callable[[NodeId, NodeId], None], s: float) -> None:
+        for link in links:
+            self._broken[link] += 1
+            self.watch.silent[link] += 1
+            break_one(*link)
+        await asyncio.sleep(s)
+        self.watch.silent.subtract(links)
+        self._mend(links)
+
+    def _mend(self, links: Sequence[Link]) -> None:
+        for link in links:
+            if self._broken[link] > 0:
+                self._broken[link] -= 1
+        self._proxy.heal(link for link in links if not self._broken[link])
+
+    async def _slow_link(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+        links = [(victim, other), (other, victim)]
+        for link in links:
+            self._broken[link] += 1
+            if fault.how == "delay":
+                self._proxy.slow(*link, delay_ms=fault.amount)
+            else:
+                self._proxy.slow(*link, bytes_per_second=fault.amount)
+        await asyncio.sleep(fault.lasts_s)
+        self._mend(links)
+
+    # --- disks, files and clocks ---
+
+    async def _slow_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._troubled_for(victim, fault.lasts_s, flush_seconds=fault.amount)
+
+    async def _full_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._troubled_for(victim, fault.lasts_s, full=fault.how)
+
+    async def _unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        faults = [self._troubled_for(victim, fault.lasts_s, unreadable=True)]
+        if fault.how == "starting":  # only then does a node read much
+            faults.append(self._kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
+        await asyncio.gather(*faults)
+
+    async def _few_files(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._troubled_for(victim, fault.lasts_s, few_files=True)
+
+    async def _drift(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._troubled_for(victim, fault.lasts_s, drift=fault.amount)
+
+    async def _clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        if fault.how == "jump":
+            await self._troubled_for(victim, fault.lasts_s, clock_seconds=fault.amount)
+        else:
+            await self._troubled_for(victim, fault.lasts_s, clock_rate=fault.amount)
+
+    async def _troubled_for(self, victim: NodeId, seconds: float, **what: float | str) -> None:
+        self._set_trouble(victim, **what)
+        await asyncio.sleep(seconds)
+        well = msgspec.structs.asdict(Trouble())
+        self._set_trouble(victim, **{name: well[name] for name in what})
+
+    def _set_trouble(self, victim: NodeId, **what: float | str) -> None:
+        trouble = msgspec.structs.replace(self._trouble.get(victim, Trouble()), **what)
+        self._trouble[victim] = trouble
+        path = trouble_path(self._cluster, victim)
+        unfinished = path.with_name(path.name + ".unfinished")
+        unfinished.write_bytes(msgspec.json.encode(trouble))
+        unfinished.replace(path)
+
+    # --- members and load ---
+
+    async def _wiped_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        self.watch.wiped[victim] += 1
+        try:
+            await self._changes.wipe(victim)
+        finally:
+            self.watch.wiped[victim] -= 1
+
+    async def _members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._changes.change(fault.how, victim, fault.lasts_s)
+
+    async def _flood(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        grown: Counter[str] = Counter()
+        watching = asyncio.create_task(watch_growth([*self._cluster.nodes.values()], grown))
+        try:
+            came = await flood(self._cluster.url, CLUSTER, fault.lasts_s)
+        finally:
+            watching.cancel()
+        most = max(grown.values(), default=0)
+        answers = ", ".join(f"{count} {how}" for how, count in came.items())
+        self._say(f"  flood: {answers}; a node grew by {most / 2**20:.0f} MiB")
+        if most > GROWTH_BYTES_MAX:
+            self.wrong.append(f"a node grew by {most:,} bytes under a flood")
+
+
+def _start(node: NodeProcess) -> None:
+    if not node.is_running:
+        node.start()
+
+
+_STRIKES: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable[None]]]] = {
+    "kill": Nemesis._kill,
+    "pause": Nemesis._pause,
+    "partition": Nemesis._partition,
+    "slow-link": Nemesis._slow_link,
+    "slow-disk": Nemesis._slow_disk,
+    "full-disk": Nemesis._full_disk,
+    "clock": Nemesis._clock,
+    "absence": Nemesis._kill,
+    "stalled-disk": Nemesis._slow_disk,
+    "unreadable-disk": Nemesis._unreadable_disk,
+    "few-files": Nemesis._few_files,
+    "drift": Nemesis._drift,
+    "wiped-disk": Nemesis._wiped_disk,
+    "members": Nemesis._members,
+    "flood": Nemesis._flood,
+}

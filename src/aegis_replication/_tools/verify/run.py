@@ -1,0 +1,375 @@
+"""Does a cluster of real processes stay linearizable under real faults? Start, load, harm, heal, judge."""
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._client.client import Client, connect
+from aegis_replication._client.rpc.endpoints import parse_endpoints
+from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication._tools.verify.bank import Bank, BankClient
+from aegis_replication._tools.verify.changes import CLUSTER, trouble_path
+from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
+from aegis_replication._tools.verify.flood import TAKEN_BYTES_MAX
+from aegis_replication._tools.verify.history import History
+from aegis_replication._tools.verify.judgement import Judgement, judge
+from aegis_replication._tools.verify.nemesis import Nemesis
+from aegis_replication._tools.verify.objects import UNFIT_FAULTS, ObjectClient, Objects
+from aegis_replication._tools.verify.plan import KINDS, NODES_MIN, Fault, draw_faults
+from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
+from aegis_replication._tools.verify.stalls import explain
+from aegis_replication.errors import InvalidArgument, Unavailable
+from aegis_replication.transport.kinds import TransportKind
+
+ELECTION_TIMEOUT_MS: Final = (150, 300)
+HEARTBEAT_MS: Final = 50
+LEVEL_SECONDS: Final = 60.0
+"""After healing all nodes must have applied the same within this time, or the cluster counts as not live."""
+
+_SETTINGS: Final = {
+    "AEGIS_RAFT__ELECTION_TIMEOUT_MIN": str(ELECTION_TIMEOUT_MS[0]),
+    "AEGIS_RAFT__ELECTION_TIMEOUT_MAX": str(ELECTION_TIMEOUT_MS[1]),
+    "AEGIS_RAFT__HEARTBEAT_INTERVAL": str(HEARTBEAT_MS),
+    "AEGIS_RAFT__SNAPSHOT_THRESHOLD": "500",  # so that snapshots and followers behind them are part of every run
+    "AEGIS_RAFT__MAX_UNCOMMITTED_BYTES": str(TAKEN_BYTES_MAX),
+}
+
+
+class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What `aegis verify` is asked to do."""
+
+    nodes: int = 3
+    clients: int = 6
+    keys: int = 5
+    seconds: float = 60.0
+    faults: tuple[str, ...] = ("kill", "pause", "partition")
+    seed: int = 0
+    loop: str = "auto"
+    transport: TransportKind = "tcp"
+    workload: str = "register"  # or "bank", or "crdt"
+    shards: int | None = None
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """What came of a verification, whatever its clients did. The keys are part of what scripts may rely on."""
+
+    live: bool  # level within 60 s after all was made well again
+    clean: bool  # no node ended by a bug of ours, grew without bound, or left a change of members undone
+    faults: dict[str, int]
+    elections: int  # in all groups
+    ended_by_themselves: int  # nodes; on a full or broken disk that is how they refuse
+    nodes: int
+    clients: int
+    seconds: float
+    seed: int
+    why: str = ""  # of a bad one
+
+    @property
+    def is_good(self) -> bool:
+        """Whether all promises were kept."""
+        return self.live and self.clean
+
+
+class VerifyReport(Report, frozen=True, kw_only=True):
+    """What came of clients that read and write registers."""
+
+    operations: int
+    ok: int
+    unknown: int
+    failed: int
+    linearizable: bool | None
+    longest_stall_ms: float  # clients were at work, and none was answered
+    longest_stall_faults: tuple[str, ...]  # in force at some time of that stall
+    longest_stall_had_majority: bool  # more than half of the nodes were alive and connected, all of that time
+    longest_stall_with_majority_ms: float  # the longest part of any stall in which they were, without a break
+
+    @property
+    def is_good(self) -> bool:
+        return bool(self.linearizable) and super().is_good
+
+
+class BankReport(Report, frozen=True, kw_only=True):
+    """What came of clients that move money between accounts."""
+
+    committed: int  # transactions
+    aborted: int  # surely without effect: conflicts, or nobody led
+    unknown: int
+    kills: int
+    sum_ok: bool  # in every committed transaction that added up all accounts, and at the end
+    audits: int  # how many such transactions there were
+    anomalies: tuple[str, ...]  # lost updates and stale reads of committed transactions
+    max_lock_age_ms: int  # for how long the leader of a shard had seen one lock, at most; 0 without shards
+
+    @property
+    def is_good(self) -> bool:
+        return self.sum_ok and not self.anomalies and super().is_good
+
+
+class ObjectReport(Report, frozen=True, kw_only=True):
+    """The outcome of clients that change a counter and a set at any node."""
+
+    updates: int  # acknowledged
+    removed: int  # of them, elements removed
+    unknown: int
+    reads: int
+    refused: int  # calls without effect: the node was down, behind the client, or without a majority
+    kills: int
+    partitions: int
+    converged: bool  # equal digests on all nodes
+    rounds_to_converge: int | None  # of one second each, from when all is healed and every node answers
+    resurrected: int
+    lost: int
+    counter_ok: bool
+    session_violations: int  # reads that showed less than their client had seen, or than their level demands
+
+    @property
+    def is_good(self) -> bool:
+        return self.counter_ok and not (self.resurrected or self.lost or self.session_violations) and super().is_good
+
+
+async def verify(
+    plan: VerifyPlan, directory: Path, say: Callable[[str], None], *, faults: Sequence[Fault] | None = None
+) -> tuple[Report, History]:
+    """Run one verification; its report and its history. Raises AegisError when it can't be run.
+
+    `faults` is a schedule of the caller's own, instead of one drawn from the plan.
+    """
+    _validate(plan)
+    run = _Run(plan, directory, say, faults)
+    async with AsyncExitStack() as stack:
+        stack.callback(run.cluster.kill_all)
+        await run.start(stack)
+        await run.load_and_harm(stack)
+        not_live = await run.settle(stack)
+    if run.objects is not None:
+        return run.report_of_objects(run.objects, not_live), run.history
+    if run.bank is not None:
+        return run.report_of_bank(run.bank, not_live), run.history
+    say("judging the history")
+    judgement = await asyncio.to_thread(judge, run.history)
+    return run.report(judgement, not_live), run.history
+
+
+def _validate(plan: VerifyPlan) -> None:
+    if not 1 <= plan.nodes <= 9:
+        raise InvalidArgument(f"--local {plan.nodes}: give 1 to 9 nodes")
+    if not 0 < plan.seconds <= 86_400:
+        raise InvalidArgument(f"--seconds {plan.seconds:g}: give more than 0 and at most a day")
+    if not 1 <= plan.clients <= 100 or not 1 <= plan.keys <= 1_000:
+        raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories hard to judge")
+    if plan.workload == "bank" and plan.keys < 2:
+        raise InvalidArgument(f"--keys {plan.keys}: money needs 2 accounts at least")
+    if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNFIT_FAULTS]):
+        raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that one node has; leave them out")
+    alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
+    if alone:
+        raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
+
+
+def _drawn(plan: VerifyPlan) -> Sequence[Fault]:
+    random = Random(f"{plan.seed}/faults")
+    timeout_s = ELECTION_TIMEOUT_MS[1] / 1000.0
+    return draw_faults(random, plan.faults, seconds=plan.seconds, nodes=plan.nodes, election_timeout_s=timeout_s)
+
+
+class _Run:
+    """One verification on its way."""
+
+    def __init__(
+        self, plan: VerifyPlan, directory: Path, say: Callable[[str], None], faults: Sequence[Fault] | None
+    ) -> None:
+        self.plan, self.say = plan, say
+        self.faults = faults if faults is not None else _drawn(plan)
+        self.cluster = LocalProcesses(
+            directory,
+            count=plan.nodes,
+            sharding=local_sharding(plan.shards, plan.nodes),
+            options=("--cluster", CLUSTER, "--loop", plan.loop),
+            transport=plan.transport,
+            environment=_SETTINGS,
+            launcher=(sys.executable, "-m", "aegis_replication._tools.verify.faulty_node"),
+        )
+        self.proxy = LinkProxy({name: node.peer_address for name, node in self.cluster.nodes.items()})
+        for name, node in self.cluster.nodes.items():
+            node.environment[ENVIRONMENT] = str(trouble_path(self.cluster, name))
+        self.nemesis = Nemesis(self.cluster, self.proxy, say)
+        self.history = History()
+        self.clients: list[RegisterClient | BankClient | ObjectClient] = []
+        self.bank = Bank(plan.keys) if plan.workload == "bank" else None
+        self.objects = Objects(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
+        self._first_term = self._last_term = 0
+
+    async def start(self, stack: AsyncExitStack) -> None:
+        """All nodes run, and one leads."""
+        await self.proxy.start()
+        stack.push_async_callback(self.proxy.stop)
+        for node in self.cluster.nodes.values():
+            node.peers = dict(self.proxy.addresses)
+        self.say(f"starting {self.plan.nodes} nodes in {self.cluster.directory}")
+        await asyncio.to_thread(self.cluster.start)
+        await asyncio.to_thread(self.cluster.wait_leader)
+        if self.plan.shards is not None:
+            await asyncio.to_thread(self.cluster.wait_at_rest)
+        self._first_term = await self._term()
+        if any(fault.kind == "drift" for fault in self.faults):  # only leases trust that clock
+            async with self._connect() as operator:
+                await operator.set_lease(True)
+
+    async def load_and_harm(self, stack: AsyncExitStack) -> None:
+        """Clients at work while the faults strike; then all is made well and the clients end."""
+        watching = asyncio.create_task(self.nemesis.watch.run())
+        stack.callback(watching.cancel)
+        plan = self.plan
+        keys = [f"r{number}" for number in range(plan.keys)]
+        if self.bank is not None:
+            async with self._connect() as database:
+                await self.bank.open(database)
+            if plan.shards is not None:
+                database = await stack.enter_async_context(self._connect())
+                stack.callback(asyncio.create_task(self.bank.watch_locks(database)).cancel)
+        for number in range(1, plan.clients + 1):
+            database = await stack.enter_async_context(self._connect())
+            random = Random(f"{plan.seed}/client {number}")
+            if self.bank is not None:
+                self.clients.append(BankClient(self.bank, database, random))
+            elif self.objects is not None:
+                self.clients.append(ObjectClient(self.objects, database, random))
+            else:
+                self.clients.append(RegisterClient(f"c{number}", database, keys, self.history, random))
+        until = time.monotonic() + plan.seconds
+        async with asyncio.TaskGroup() as group:
+            for client in self.clients:
+                group.create_task(client.run())
+            try:
+                await self.nemesis.run(self.faults)
+                await asyncio.sleep(max(0.0, until - time.monotonic()))
+            finally:
+                await self.nemesis.heal()
+            for client in self.clients:
+                client.end()
+
+    async def settle(self, stack: AsyncExitStack) -> str:
+        """Wait until all nodes are level, and read every key once more; why not, if that doesn't come about."""
+        self.say("healed; waiting until all nodes are level")
+        if self.objects is not None:
+            await self.objects.converge(await stack.enter_async_context(self._connect()), LEVEL_SECONDS)
+        try:
+            if self.plan.shards is not None:
+                await asyncio.to_thread(self.cluster.wait_at_rest, timeout=LEVEL_SECONDS)
+            await asyncio.to_thread(self.cluster.wait_caught_up, timeout=LEVEL_SECONDS)
+        except Unavailable as error:
+            return str(error)
+        database = await stack.enter_async_context(self._connect())
+        if self.bank is not None:
+            if not await _is_settled(database):
+                return f"transactions are still unsettled {LEVEL_SECONDS:.0f} s after healing"
+            await self.bank.audit(database)
+        elif self.objects is None:
+            keys = [f"r{number}" for number in range(self.plan.keys)]
+            reader = RegisterClient("c0", database, keys, self.history, Random(self.plan.seed))
+            for key in keys:
+                await reader.read(key)
+        self._last_term = await self._term()
+        return ""
+
+    def _connect(self) -> Any:
+        return connect(self.cluster.url, cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
+
+    async def _term(self) -> int:
+        """Return the sum of the terms of all groups."""
+        return sum((await asyncio.to_thread(self.cluster.terms)).values())
+
+    def report(self, judgement: Judgement, not_live: str) -> VerifyReport:
+        """The figures of registers."""
+        history = self.history
+        stall = explain(history.stalls(), self.nemesis.watch.moments)
+        return VerifyReport(
+            operations=len(history.records),
+            ok=history.count("ok"),
+            unknown=history.count("unknown"),
+            failed=history.count("failed"),
+            linearizable=judgement.linearizable,
+            longest_stall_ms=round(stall.ms, 1),
+            longest_stall_faults=stall.faults,
+            longest_stall_had_majority=stall.had_majority,
+            longest_stall_with_majority_ms=round(stall.with_majority_ms, 1),
+            **self._common(judgement.why, not_live),
+        )
+
+    def report_of_bank(self, bank: Bank, not_live: str) -> BankReport:
+        """The figures of a bank."""
+        return BankReport(
+            committed=bank.ended["committed"],
+            aborted=bank.ended["aborted"],
+            unknown=bank.ended["unknown"],
+            kills=self.nemesis.done["kill"],
+            sum_ok=not bank.wrong,
+            audits=bank.audits,
+            anomalies=tuple(bank.anomalies),
+            max_lock_age_ms=bank.lock_age_ms_max,
+            **self._common(bank.wrong or "; ".join(bank.anomalies), not_live),
+        )
+
+    def report_of_objects(self, objects: Objects, not_live: str) -> ObjectReport:
+        """Return the figures of objects."""
+        ended, verdict = objects.ended, objects.verdict
+        return ObjectReport(
+            updates=ended["updates"],
+            removed=len(objects.tally.removed),
+            unknown=ended["unknown"],
+            reads=ended["reads"],
+            refused=ended["refused"],
+            kills=self.nemesis.done["kill"],
+            partitions=self.nemesis.done["partition"],
+            converged=objects.rounds is not None,
+            rounds_to_converge=objects.rounds,
+            resurrected=verdict.resurrected,
+            lost=verdict.lost,
+            counter_ok=verdict.counter_ok,
+            session_violations=ended["violations"],
+            **self._common(verdict.why or objects.violation, not_live),
+        )
+
+    def _common(self, wrong: str, not_live: str) -> dict[str, Any]:
+        """What every report has; `wrong` is what the clients saw."""
+        plan = self.plan
+        return {
+            "live": not not_live,
+            "clean": not self.nemesis.wrong,
+            "faults": {kind: self.nemesis.done[kind] for kind in KINDS if kind in plan.faults},
+            "elections": max(0, self._last_term - self._first_term),
+            "ended_by_themselves": len(self.nemesis.ended),
+            "nodes": plan.nodes,
+            "clients": plan.clients,
+            "seconds": plan.seconds,
+            "seed": plan.seed,
+            "why": "; ".join(filter(None, (wrong, not_live, *self.nemesis.wrong))),
+        }
+
+
+async def _is_settled(database: Client) -> bool:
+    """Wait until no shard holds a lock or a record; returns False if some still do after LEVEL_SECONDS."""
+    until = time.monotonic() + LEVEL_SECONDS
+    while (found := await database.unsettled_transactions()).transactions or found.silent_shards:
+        if time.monotonic() > until:
+            return False
+        await asyncio.sleep(0.1)
+    return True
+
+
+def faults_of(text: str, workload: str = "register") -> tuple[str, ...]:
+    """The kinds named in "kill,pause", each once; "none" and "all" are words of their own."""
+    if text == "none":
+        return ()
+    if text == "all" and workload == "crdt":
+        return tuple(kind for kind in KINDS if kind not in UNFIT_FAULTS)
+    named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]
+    return tuple(dict.fromkeys(named))

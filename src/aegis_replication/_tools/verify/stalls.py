@@ -1,0 +1,152 @@
+"""The longest time without an answer: its faults, and whether a majority of nodes was alive and connected."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import combinations, pairwise
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._client.rpc.blocking import ask_status
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
+from aegis_replication.errors import AegisError
+
+_LOOK_SECONDS: Final = 0.02
+_ASK_SECONDS: Final = 1.0
+
+
+class Moment(msgspec.Struct, frozen=True):
+    """What was so from `at_ns` on, on the clock of the clients, until the next moment."""
+
+    at_ns: int
+    has_majority: bool  # more than half of the nodes were alive and each could reach the others
+    faults: tuple[str, ...] = ()  # in the order in which they began
+
+
+class Stall(msgspec.Struct, frozen=True):
+    """The longest time in which clients were at work and none was answered."""
+
+    ms: float = 0.0
+    faults: tuple[str, ...] = ()  # that were in force at some time of it, in the order in which they began
+    had_majority: bool = True  # all the time
+    with_majority_ms: float = 0.0  # the longest part of any stall in which a majority was there without a break
+
+
+def explain(stalls: Iterable[tuple[int, int]], moments: Sequence[Moment]) -> Stall:
+    """The longest of `stalls`, each from when to when in nanoseconds, and what `moments` say of it."""
+    stalls = sorted(stalls)
+    if not stalls:
+        return Stall()
+    began, ended = max(stalls, key=lambda stall: stall[1] - stall[0])
+    lasting = [(moment, until) for moment, until in _spans(moments) if moment.at_ns < ended and until > began]
+    return Stall(
+        ms=(ended - began) / 1e6,
+        faults=tuple(dict.fromkeys(fault for moment, _ in lasting for fault in moment.faults)),
+        had_majority=all(moment.has_majority for moment, _ in lasting),
+        with_majority_ms=_longest_overlap(stalls, _majorities(moments)) / 1e6,
+    )
+
+
+def _spans(moments: Sequence[Moment]) -> list[tuple[Moment, int]]:
+    """Each moment, and when it was over."""
+    if not moments:
+        return []
+    forever = 2**63
+    return [*((moment, after.at_ns) for moment, after in pairwise(moments)), (moments[-1], forever)]
+
+
+def _majorities(moments: Sequence[Moment]) -> list[tuple[int, int]]:
+    """From when to when a majority was there without a break."""
+    found: list[tuple[int, int]] = []
+    for moment, until in _spans(moments):
+        if not moment.has_majority:
+            continue
+        if found and found[-1][1] == moment.at_ns:
+            found[-1] = (found[-1][0], until)
+        else:
+            found.append((moment.at_ns, until))
+    return found
+
+
+def _longest_overlap(ones: Sequence[tuple[int, int]], others: Sequence[tuple[int, int]]) -> int:
+    """The longest time that is in a span of both; the spans of each are in order and apart."""
+    longest = at = 0
+    for began, ended in ones:
+        while at < len(others) and others[at][1] <= began:
+            at += 1
+        for first, last in others[at:]:
+            if first >= ended:
+                break
+            longest = max(longest, min(ended, last) - max(began, first))
+    return longest
+
+
+def has_majority(
+    nodes: Collection[NodeId], alive: Collection[NodeId], is_silent: Callable[[NodeId, NodeId], bool]
+) -> bool:
+    """Whether more than half of `nodes` are `alive` and no link between any two of those, either way, is silent."""
+    return any(
+        not any(is_silent(a, b) or is_silent(b, a) for a, b in combinations(group, 2))
+        for group in combinations(sorted(alive), len(nodes) // 2 + 1)
+    )
+
+
+class Watch:
+    """Notes what is so while faults strike. Whoever strikes keeps `faults`, `paused`, `silent` and `wiped` true."""
+
+    def __init__(self, cluster: LocalProcesses) -> None:
+        self._cluster = cluster
+        self.moments: list[Moment] = []
+        self.faults: list[str] = []  # in force now
+        self.paused: Counter[int] = Counter()  # processes, by how many faults pause each
+        self.silent: Counter[tuple[NodeId, NodeId]] = Counter()  # links that carry nothing, by how many faults
+        self.wiped: Counter[NodeId] = Counter()  # nodes that run, and are refused until they are added anew
+        self._answered: dict[NodeId, int] = {}  # the process that has answered since its start
+        self._asking: dict[NodeId, asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        """Look again and again, until cancelled."""
+        try:
+            while True:
+                self.look(time.monotonic_ns())
+                await asyncio.sleep(_LOOK_SECONDS)
+        finally:
+            for asking in self.asking:
+                asking.cancel()
+
+    @property
+    def asking(self) -> list[asyncio.Task[None]]:
+        """The questions whether a node has started."""
+        return [*self._asking.values()]
+
+    def look(self, now_ns: int) -> None:
+        """Note a moment if anything differs from the last one."""
+        nodes = self._cluster.nodes
+        alive = [name for name, node in nodes.items() if self._is_alive(name, node)]
+        is_there = has_majority(nodes, alive, lambda source, target: self.silent[source, target] > 0)
+        moment = Moment(now_ns, is_there, tuple(self.faults))
+        if not self.moments or msgspec.structs.replace(moment, at_ns=self.moments[-1].at_ns) != self.moments[-1]:
+            self.moments.append(moment)
+
+    def _is_alive(self, name: NodeId, node: NodeProcess) -> bool:
+        """Whether it runs, has answered since its start, and isn't paused or wiped."""
+        if not node.is_running or self.paused[node.pid] > 0 or self.wiped[name] > 0:
+            return False
+        if self._answered.get(name) == node.pid:
+            return True
+        if name not in self._asking:
+            self._asking[name] = asyncio.get_running_loop().create_task(self._ask(name, node, node.pid))
+        return False
+
+    async def _ask(self, name: NodeId, node: NodeProcess, pid: int) -> None:
+        """Wait for the first answer of a node that has just been started."""
+        try:
+            await asyncio.to_thread(ask_status, self._cluster.url_of(node), timeout=_ASK_SECONDS)
+            self._answered[name] = pid
+        except AegisError:
+            await asyncio.sleep(_LOOK_SECONDS)
+        finally:
+            del self._asking[name]

@@ -1,1 +1,0 @@
-"""The replicas of a node, as values without I/O. The packages `node` and `simulation` host them."""

@@ -1,0 +1,204 @@
+"""What of a disk turns bad while nobody looks? Bits of one node's files, or entries on one node or on two of them."""
+
+from collections.abc import Callable, Sequence
+from random import Random
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.consensus.repair import FORMAT_NEEDED
+from aegis_replication.log import FRAME_HEADER_BYTES, Kind
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster_state import holding
+from aegis_replication.simulation.disk import LOG, SNAPSHOTS
+from aegis_replication.simulation.host import Host
+from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.records import HEADER_BYTES
+
+
+class Rot:
+    """Damages the disks of nodes that are down; never so that nobody holds whole what must come back."""
+
+    __slots__ = ("_cluster", "_random", "struck")
+
+    def __init__(self, cluster: Cluster, random: Random) -> None:
+        self._cluster, self._random = cluster, random
+        # Whose disks are damaged, as far as is known; while there are any, no others are.
+        self.struck: set[NodeId] = set()
+
+    def damage(self) -> None:
+        """What was flushed a while ago turns bad while the node is down: a bit, or every third byte.
+
+        It must notice, or not need it.
+        """
+        hosts = self._choose(1)
+        if not hosts:
+            return
+        host = hosts[0]
+        # In the log only what a later record covers: damage of the very last flush can't be told from a torn write.
+        places = [(place.path, place.offset, place.length) for place in host.disk.old_places(LOG)[-60:]]
+        self._crash(host)
+        if self._random.random() < 0.4 and self._is_state_sent:
+            places = [(path, 0, size) for path, size in _snapshots(host).items()]
+        if places:
+            self.struck.add(host.node)
+            path, first, length = self._random.choice(places)
+            self._cluster.faults["rot_snapshot"] += path.endswith(".snap")
+            at = first + self._random.randrange(length)
+            self._cluster.faults["bit_flip"] += host.disk.flip(path, at, self._random.randrange(8))
+            if self._random.random() < 0.3:  # the whole of it, so that nothing tells what it was
+                for at in range(first, first + length, 3):
+                    host.disk.flip(path, at, self._random.randrange(8))
+
+    def rot(self) -> None:
+        """Entries lose their payload, on one node, or often the same entry on two."""
+        for count in (2, 2, 2, 1, 1, 1) if self._random.random() < 0.6 else (1, 1, 1):
+            if hosts := self._choose(count):
+                break
+        else:
+            return
+        group = self._random.choice(sorted(hosts[0].engine.replicas))
+        wanted: LogIndex = 0
+        for host in holding(hosts, group):
+            entries = self._entries(host, group)
+            if not entries:
+                continue
+            if wanted not in entries or self._random.random() < 0.3:
+                wanted = self._random.choice(sorted(entries)[-20:])
+            self._spoil(host, entries, {wanted, *self._random.choices(sorted(entries), k=self._random.choice((0, 2)))})
+        struck = len(self.struck)
+        self._cluster.faults["rot_one"] += struck == 1
+        self._cluster.faults["rot_two"] += struck == 2
+
+    def rot_state(self, random: Random) -> None:
+        """A node's snapshots turn bad while it is down: in one bit, or in many."""
+        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        host = random.choice(up) if up else None
+        if host is None or not self._is_state_sent or not self._may_strike([host]) or not _snapshots(host):
+            return
+        self._cluster.crash(host.node, losing=random.choice(("nothing", "some", "unsynced")))
+        self.struck.add(host.node)
+        for path, size in _snapshots(host).items():
+            for _ in range(random.choice((1, 1, 20))):
+                host.disk.flip(path, random.randrange(size), random.randrange(8))
+            self._cluster.faults["rot_snapshot"] += 1
+
+    def rot_sent(self, random: Random) -> None:
+        """A bit turns in what a leader reads of its snapshot, when it may have to send it."""
+        for host in self._cluster.hosts.values():
+            if host.is_up and host.leads and _snapshots(host):
+                path, size = random.choice(sorted(_snapshots(host).items()))
+                host.disk.flip(path, random.randrange(size), random.randrange(8), in_memory=True)
+
+    def rot_tail(self, host: Host, *, is_wanted: bool) -> None:
+        """What `host` holds and nobody has committed turns bad; its place may be another entry's by now."""
+        if not is_wanted and self._random.random() < 0.2:
+            return
+        if not host.is_up or not self._may_strike([host]):
+            return
+        for group, replica in host.engine.replicas.items():
+            committed = replica.raft.log.committed
+            entries = {index: at for index, at in self._entries(host, group).items() if index > committed}
+            if entries:
+                self._spoil(host, entries, {*self._random.choices(sorted(entries), k=2)})
+                self._cluster.faults["rot_tail"] += 1
+                return
+
+    @property
+    def is_free(self) -> bool:
+        """Is every disk whole again, as far as its node knows?"""
+        for node in sorted(self.struck):
+            host = self._cluster.hosts[node]
+            if host.is_up and not any(each.raft.repair.is_needed for each in host.engine.replicas.values()):
+                self.struck.discard(node)
+        return not self.struck
+
+    # --- where ---
+
+    def _choose(self, count: int) -> list[Host]:
+        """So many nodes whose disks may be damaged now; none when that can't be."""
+        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        hosts = self._random.sample(up, min(count, len(up)))
+        return hosts if self._may_strike(hosts) else []
+
+    def _may_strike(self, hosts: Sequence[Host]) -> bool:
+        """Would those with whole disks lead without these, and hold all that these may have to ask for?"""
+        if not hosts or not self.is_free:
+            return False
+        names = {host.node for host in hosts}
+        others = [host for host in self._cluster.hosts.values() if host.is_up and host.node not in names]
+        return all(self._can_spare(group, hosts, others) for group in self._cluster.watch.groups)
+
+    def _can_spare(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
+        """Are the others a majority, or is one of them as far, by what is flushed there, as any of these?"""
+        hosts, others = holding(hosts, group), holding(others, group)
+        if not hosts:
+            return True
+        if all(host.settings.config.format_highest < FORMAT_NEEDED for host in others):
+            return False  # nobody could be asked
+        # By what all hold, and by what the others do: the newest may be on the struck disks alone.
+        configurations = [_configuration(group, among) for among in ([*hosts, *others], others)]
+        newest = configurations[0]
+        if newest.is_joint or any(host.node not in newest.voters for host in hosts):
+            return False
+        if all(is_supported(each.voters, each.outgoing, _known(each, others)) for each in configurations):
+            return True
+        if any(host.settings.config.format_highest < FORMAT_NEEDED for host in (*hosts, *others)):
+            return False  # no majority without them, and their programs can't ask or answer
+        last = max(host.replica(group).raft.log.last for host in hosts)
+        whole = [node for node in _known(newest, others) if node in newest.voters]
+        shadows = [self._cluster.watch.durability.shadow(node, group) for node in whole]
+        return any(shadow.terms and (shadow.terms[-1], shadow.last_index) >= last for shadow in shadows)
+
+    @property
+    def _is_state_sent(self) -> bool:
+        """Would whoever leads send a snapshot to a node that says that its own is damaged?"""
+        return all(host.settings.config.format_highest >= FORMAT_NEEDED for host in self._cluster.hosts.values())
+
+    def _entries(self, host: Host, group: GroupId) -> dict[LogIndex, tuple[str, int, int]]:
+        """Where the payloads of entries lie that a later record covers: index -> (path, offset, bytes)."""
+        assert isinstance(host.storage, DirectoryStorage), f"{host.node} keeps its log elsewhere"
+        wal, log = host.storage._wal, host.replica(group).raft.log
+        records = wal.live.of(group)
+        old = [(write.path, write.offset, write.offset + write.length) for write in host.disk.old_places(LOG)]
+        found = {}
+        for number, place in enumerate(records.places):
+            index = records.base.index + 1 + number
+            if not log.first <= index <= log.last_index or log.get(index).kind != Kind.COMMANDS:
+                continue
+            path, offset = wal.segments.path_of(place >> 32), (place & 0xFFFF_FFFF) + HEADER_BYTES + FRAME_HEADER_BYTES
+            length = len(log.get(index).payload)
+            if any(path == of and start <= offset and offset + length <= after for of, start, after in old):
+                found[index] = (path, offset, length)
+        return found
+
+    def _spoil(self, host: Host, entries: dict[LogIndex, tuple[str, int, int]], indexes: set[LogIndex]) -> None:
+        self._crash(host)
+        self.struck.add(host.node)
+        for index in sorted(indexes):
+            path, offset, length = entries[index]
+            for _ in range(self._random.choice((1, 3))):
+                host.disk.flip(path, offset + self._random.randrange(length), self._random.randrange(8))
+
+    def _crash(self, host: Host) -> None:
+        self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some")))
+
+
+def _configuration(group: GroupId, hosts: Sequence[Host]) -> Configuration:
+    """The newest that any of them holds."""
+    return max((host.replica(group).raft for host in hosts), key=lambda raft: raft.configuration_index).configuration
+
+
+def _known(configuration: Configuration, hosts: Sequence[Host]) -> list[NodeId]:
+    """Those whose votes count: not a node whose directory was made anew."""
+    known = configuration.incarnations
+    return [host.node for host in hosts if known.get(host.node, host.incarnation) == host.incarnation]
+
+
+def _snapshots(host: Host) -> dict[str, int]:
+    """The files of those that a power cut leaves, and how long they are."""
+    files = host.disk.durable_files(SNAPSHOTS)
+    return {path: size for path, size in files.items() if path.endswith(".snap") and size}
+
+
+STRIKES: dict[str, Callable[[Rot], None]] = {"damage": Rot.damage, "rot": Rot.rot}

@@ -1,0 +1,33 @@
+"""Mistakes with the bounds on what a leader takes."""
+
+from typing import Any
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.replica.intake import Intake
+from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+
+
+def _there_is_room(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
+    return ""
+
+
+def _only_the_log_counts(shortage: Any, intake: Intake, size_bytes: int, applied: LogIndex) -> str:
+    """What waits for its entry has cost nothing yet, as if the log were all that takes memory."""
+    size, intake.size_bytes = intake.size_bytes, 0
+    result: str = shortage(intake, size_bytes, applied)
+    intake.size_bytes = size
+    return result
+
+
+PRESSURE = (
+    Mutant(
+        "room_not_checked",
+        "a leader takes every command, however much is uncommitted or not applied",
+        (instead(Intake, "_shortage", _there_is_room),),
+    ),
+    Mutant(
+        "waiting_not_counted",
+        "commands that wait for their entry don't count among what a leader holds",
+        (around(Intake, "_shortage", _only_the_log_counts),),
+    ),
+)

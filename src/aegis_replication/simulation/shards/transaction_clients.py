@@ -1,0 +1,266 @@
+"""Simulated clients that run transactions over shards with the production coordinator, and stall or die midway."""
+
+from collections.abc import Generator, Mapping
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.transactions import resolution
+from aegis_replication._core.transactions.commands import PATIENCE_MS, Commit, Prepare, Vote
+from aegis_replication._core.transactions.coordinator import Coordinator, divide
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel
+from aegis_replication.simulation.shards.clients import RoutingClient, key_in
+from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
+from aegis_replication.state_machine import commands as ask
+
+COUNTED: Final = (
+    "coordinator_died",
+    "coordinator_stalled",
+    "commit_abandoned",
+    "commit_unanswered",
+    "sessions_flooded",
+)
+
+_ACCOUNTS: Final = (b"account/", b"account0")
+_MARKS: Final = (b"mark/", b"mark0")
+
+Script: TypeAlias = Generator[Mapping[GroupId, Any] | float, dict[GroupId, Any], Any]
+"""A teller's work. It yields a pause in ms, or requests by shard, and gets the results of those that were answered."""
+
+
+class Teller(RoutingClient):
+    """A client that does one thing at a time: a transfer, an audit, a batch, a scan or a plain write.
+
+    All accounts add up to 0, and an empty one is absent. Marks are keys beside them that are written blindly.
+    """
+
+    def __init__(self, index: int, cluster: ShardedCluster, ledger: Ledger, timeout_ms: float) -> None:
+        super().__init__(
+            index,
+            clock=cluster.clock,
+            nodes=cluster.nodes,
+            send=cluster._send,
+            journal=cluster.journal,
+            choose=None,
+            on_called=cluster.watch.on_called,
+            on_answer=cluster.watch.on_answer,
+            pause_ms=10.0,
+            timeout_ms=timeout_ms,
+        )
+        self._cluster, self._ledger = cluster, ledger
+        self._ranges = ranges = cluster.ranges  # the map by which the present piece of work is done
+        ids = [shard.id for shard in ranges][:4]  # few, so that tellers meet
+        numbers = range(3 if len(ids) > 1 else 9)
+        self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
+        self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
+        self._mishaps = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
+        self.script: Script | None = None
+        self._awaited: set[int] = set()
+        self._results: dict[GroupId, Any] = {}
+
+    def _shard_of(self, key: bytes) -> GroupId:
+        """Return the shard that holds `key`, as far as this teller knows."""
+        return self._ranges.shard_for_key(key).id
+
+    # --- what it does ---
+
+    def _work(self) -> Script:
+        """Do one thing, drawn at random."""
+        random, chance = self._random, self._random.random()
+        payer, payee, witness = random.sample(self.accounts, 3)
+        mark = random.choice(self._marks)
+        if chance < 0.35:
+            yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
+        elif chance < 0.55:
+            extra: Any = random.choice(([], [], [ask.Put(mark, b"1")], [ask.DeleteRange(*_MARKS)]))
+            yield from self._commit(ask.batch([ask.Increment(payer, -1), ask.Increment(payee, 1), *extra]))
+        elif chance < 0.62:
+            yield from self._audit()
+        elif chance < 0.8:
+            yield from self._read(self.accounts, is_scan=True)
+        else:
+            write: Any = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
+            yield {self._shard_of(mark if isinstance(write, ask.DeleteRange) else write.key): write}
+
+    def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
+        """Move money in a transaction: often all that the payer has, so that keys come and go."""
+        keys = [payer, payee, *also_read]
+        if (found := (yield from self._read(keys))) is not None:
+            paying, paid = (int(found[key][0]) if key in found else 0 for key in (payer, payee))
+            amount = paying or self._random.randint(1, 9)
+            balances = {payer: paying - amount, payee: paid + amount}
+            writes = [ask.Put(key, b"%d" % left) if left else ask.Delete(key) for key, left in balances.items()]
+            yield from self._commit(ask.batch(writes, _unchanged(keys, found)))
+
+    def _audit(self) -> Script:
+        """Add up all accounts in a transaction."""
+        found = yield from self._read(self.accounts)
+        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self.accounts, found)))):
+            check_sum(found, "a committed transaction")
+
+    def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
+        """Read keys and have the answers checked. Returns the items found; None if a shard didn't answer."""
+        parts: dict[GroupId, list[bytes]] = {}
+        for key in keys:
+            parts.setdefault(self._shard_of(key), []).append(key)
+        since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
+        answers = yield {id_: ask.Range(*_ACCOUNTS) if is_scan else ask.GetMany(tuple(parts[id_])) for id_ in parts}
+        found: Items = {}
+        for shard, answer in answers.items():
+            lines = [(key, item) for key, *item in answer[0]] if is_scan else zip(parts[shard], answer, strict=True)
+            items = {key: (item[0], item[1]) for key, item in lines if item is not None}
+            self._model(shard).check_read(parts[shard], items, since[shard])
+            found |= items
+        return found if len(answers) == len(parts) else None
+
+    def _model(self, shard: GroupId) -> ShardModel:
+        """Return the model of a shard."""
+        model = self._cluster.watch.machines[shard].model
+        assert isinstance(model, ShardModel), f"shard {shard} has a {type(model).__name__}"
+        return model
+
+    def _commit(self, batch: ask.Batch) -> Script:
+        """Carry out a batch as the real client does; returns whether it is known to be committed."""
+        marked = sorted(set(map(self._shard_of, self._marks)))
+        parts = divide(batch, lambda each: [self._shard_of(key) for key in ask.keys_of(each)] or marked)
+        if len(parts) == 1:
+            return any(answer[0] for answer in (yield dict.fromkeys(parts, batch)).values())
+        coordinator = Coordinator(parts, self._random.choice((1, 100, 100, PATIENCE_MS)))
+        for _ in range(3):
+            if coordinator.anchor not in self.sessions:
+                yield {coordinator.anchor: ask.Batch(())}
+            if (session := self.sessions.get(coordinator.anchor)) is None or not session.is_open:
+                return False
+            session.next_sequence += 1 + BEYOND_WINDOW * (self._random.random() < 0.3)
+            coordinator.begin(session.name, session.next_sequence)
+            if not (yield from self._run_rounds(coordinator)):
+                return False
+            self._settle(coordinator.end())
+            if coordinator.is_in_doubt:
+                self._cluster.faults["commit_unanswered"] += 1
+                return False
+            self._ledger.on_outcome(coordinator.transaction, coordinator.is_committed, self.name)
+            if coordinator.result() is not None:
+                break
+        return coordinator.is_committed
+
+    def _run_rounds(self, coordinator: Coordinator) -> Script:
+        """Send the rounds of one attempt; returns False if the coordinator has died."""
+        faults, random = self._cluster.faults, self._random
+        session = self.sessions[coordinator.anchor]
+        reserved = session.next_sequence
+        try:
+            while commands := coordinator.next_round():
+                for shard, answer in (yield commands).items():
+                    coordinator.on_vote(shard, vote := msgspec.convert(answer, Vote))
+                    faults["commit_abandoned"] += vote.verdict == "abandoned"
+                if random.random() < self._mishaps:
+                    if random.random() < 0.5:
+                        faults["coordinator_died"] += 1
+                        return False
+                    faults["coordinator_stalled"] += 1
+                    if random.random() < 0.3:
+                        self._flood_sessions(coordinator.anchor)
+                    yield random.uniform(100.0, 900.0)
+            return True
+        finally:
+            session.next_sequence = reserved + 1
+
+    def _flood_sessions(self, shard: GroupId) -> None:
+        """Open sessions that stay unused. A shard with little room forgets this teller's session for them."""
+        self._cluster.faults["sessions_flooded"] += 1
+        own = dict(self.sessions)
+        for _ in range(6):
+            self._open(shard)
+        self.sessions = own
+
+    def _settle(self, steps: list[resolution.Step]) -> None:
+        """Send settling steps, without waiting for them."""
+        for shard, command in resolution.commands_for(steps):
+            self._post(shard, command)
+
+    # --- how its scripts are run ---
+
+    def _next(self) -> None:
+        """Begin the next piece of work, unless one is under way."""
+        if not self.stopped and self.script is None:
+            self.script, self._ranges = self._work(), self.map or self._ranges
+            self._resume(self.script, None)
+
+    def _resume(self, script: Script, results: Any) -> None:
+        """Let a script go on until its next pause or requests, unless its process has crashed meanwhile."""
+        if script is not self.script:
+            return
+        try:
+            wanted = script.send(results)
+        except StopIteration:
+            self.script = None
+            self._next_soon()
+            return
+        if isinstance(wanted, Mapping):
+            self._results, self._awaited = {}, {self._post(shard, body) for shard, body in wanted.items()}
+        else:
+            self.clock.after(wanted, self._resume, script, {})
+
+    def _post(self, shard: GroupId, body: Any) -> int:
+        """Send a request, and return its number. Some Prepare and Commit commands are given up early."""
+        is_query = isinstance(body, ask.Query)
+        session, sequence = None, 0
+        if isinstance(body, ask.Command | Prepare | Commit):
+            session = self.sessions.get(shard) or self._open(shard)
+            sequence = session.next_sequence
+            session.next_sequence += 1
+        is_anywhere = is_query and self._random.random() < 0.3
+        asked = Ask(shard, body, (), is_query, is_anywhere, generation=self._ranges[shard].generation)
+        self._number = number = self._number + 1
+        self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
+        self._attempt(number)
+        if isinstance(body, Prepare | Commit) and self._random.random() < self._mishaps / 2:
+            self.clock.after(self._random.uniform(0.0, 10.0), self._time_out, number)
+        return number
+
+    def _time_out(self, number: int) -> None:
+        """Give up a request if it still waits."""
+        if number in self.pending:
+            self._give_up(self.pending[number])
+
+    def _finish(self, waiting: Pending, result: Any) -> None:
+        """Hand a result to the script, or go on settling."""
+        shard, body = waiting.asked.group, waiting.asked.body
+        if body is None:
+            super()._finish(waiting, result)
+            return
+        self.journal.acknowledged += 1
+        if waiting.number in self._awaited:
+            self._results[shard] = result
+        else:
+            self._settle(resolution.steps_after(shard, body, result))
+        self._give_up(waiting)
+
+    def _give_up(self, waiting: Pending) -> None:
+        """Wait no longer for a request, and let the script go on after the last one."""
+        del self.pending[waiting.number]
+        if waiting.number in self._awaited:
+            self._awaited.remove(waiting.number)
+            if not self._awaited and self.script is not None:
+                self._resume(self.script, self._results)
+
+    def crash(self) -> None:
+        """End the process wherever it is, and begin another one."""
+        self.script = None
+        super().crash()
+        self._next_soon()
+
+
+def check_sum(items: Items, what: str) -> None:
+    """Raise InvariantBroken unless the accounts among `items` add up to 0."""
+    if total := sum(int(value) for key, (value, _) in items.items() if key.startswith(_ACCOUNTS[0])):
+        raise InvariantBroken("no money is lost", f"{what} shows {total} instead of 0")
+
+
+def _unchanged(keys: list[bytes], found: Items) -> list[ask.Condition]:
+    """Return the conditions that `keys` are still as they were found."""
+    return [ask.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]

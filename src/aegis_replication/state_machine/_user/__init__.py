@@ -1,0 +1,1 @@
+"""Replication of users' classes: `StateMachine`, `@command` and `@query`."""

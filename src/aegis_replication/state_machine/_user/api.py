@@ -1,0 +1,322 @@
+"""StateMachine, the base of machines of your own: classes with annotated state, and methods marked @command or @query.
+
+    class Inventory(StateMachine):
+        stock: dict[str, int]
+
+        def __init__(self) -> None:
+            self.stock = {}
+
+        @command
+        def reserve(self, sku: str, count: int) -> bool:
+            if self.stock.get(sku, 0) < count:
+                return False
+            self.stock[sku] -= count
+            return True
+
+        @query
+        def available(self, sku: str) -> int:
+            return self.stock.get(sku, 0)
+
+Replicas agree because each runs the same commands in the same order. So a command may depend on nothing but the state,
+its arguments, and `self.clock_ms` and `self.index`: not on time, randomness (pass it in as an argument), files, the
+network, globals, `id()`, `hash()`, or the order of a set that it makes itself (use `sorted`).
+"""
+
+import copy
+import dataclasses
+import inspect
+from collections.abc import Callable, Sequence
+from functools import cache, cached_property
+from typing import Any, ClassVar, Self, TypeVar, get_origin, get_type_hints
+
+import msgspec
+
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand
+from aegis_replication.state_machine._user.journal import Journal, Mode
+from aegis_replication.state_machine._user.shapes import Codec, Unsupported, shape_of
+from aegis_replication.state_machine.commands import encode_query
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_UNREADABLE = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
+"""The errors that encoding and decoding raise for arguments of the wrong type."""
+
+MARK = "__aegis_kind__"
+COMMAND_KIND, QUERY_KIND = "command", "query"
+
+_OF_CALLS = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consistency", "replica", "max_staleness"}}
+"""Names of the options that callers give the client with a call. No method may have a parameter of such a name."""
+
+
+def command(method: F) -> F:
+    """Mark a method that changes the state. A call of it is proposed, and runs on every replica.
+
+    If it raises, the caller gets CommandFailed with the error's type and text, and the state is as it was before.
+    """
+    setattr(method, MARK, COMMAND_KIND)
+    return method
+
+
+def query(method: F) -> F:
+    """Mark a method that only reads. It runs on the replica that answers. It raises if it tries to change the state."""
+    setattr(method, MARK, QUERY_KIND)
+    return method
+
+
+class StateMachine:
+    """The base of machines of your own.
+
+    The state is what the class annotates, with types that msgspec can encode: numbers, text, bytes, dates, enums,
+    lists, tuples, sets, dicts, dataclasses, msgspec.Struct. An attribute starts with its value in the class body, or
+    with what `__init__` sets. Attributes without annotation are refused, since no snapshot would hold them.
+
+    Beside its own work, a command costs a few microseconds for each key of a dict attribute that it uses. For every
+    other attribute that it uses and that can change in place (a list, a set, an object), it costs one encoding of the
+    whole value. So keep what grows in a dict attribute. Values don't keep their identity from one command to the next:
+    hold no references outside the state, and put no object in two places.
+    """
+
+    _aegis_attributes: ClassVar[tuple[str, ...]] = ()
+
+    clock_ms: int = 0
+    """The time of the running command in ms since 1970, by the leader's clock: equal on every replica, never falls."""
+
+    index: int = 0
+    """The position in the log of the running command's entry. Commands of one batch share it."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if "__slots__" in cls.__dict__:
+            raise InvalidArgument(
+                f"{cls.__qualname__} has __slots__: leave them out, its annotations say what is state"
+            )
+        own = [name for name, hint in inspect.get_annotations(cls).items() if not _is_class_variable(hint)]
+        if taken := {"clock_ms", "index"}.intersection(own):
+            raise InvalidArgument(f"{cls.__qualname__}.{taken.pop()} is what every machine has: choose another name")
+        own += [name for name in cls._aegis_attributes if name in cls.__dict__ and name not in own]
+        _require_no_hidden_state(cls, {*own, *cls._aegis_attributes})
+        for name in own:
+            if isinstance(cls.__dict__.get(name), dataclasses.Field):
+                raise InvalidArgument(
+                    f"{cls.__qualname__}.{name} = field(...): give the value itself, such as {{}}; each machine "
+                    "gets its own copy"
+                )
+            setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NOTHING)))
+        cls._aegis_attributes = tuple(dict.fromkeys((*cls._aegis_attributes, *own)))
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        machine = super().__new__(cls)
+        for name in cls._aegis_attributes:
+            if (default := inspect.getattr_static(cls, name).default) is not _NOTHING:
+                machine.__dict__[name] = copy.deepcopy(default)
+        return machine
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        on_class = inspect.getattr_static(type(self), name, None)
+        # A test of the class may set clock_ms and index.
+        if not (hasattr(on_class, "__set__") or name in ("clock_ms", "index")):
+            owner = type(self).__qualname__
+            raise InvalidArgument(
+                f"{owner}.{name} is not annotated, so no snapshot would hold it: add `{name}: <type>`"
+            )
+        if name in ("clock_ms", "index") and REPLICATED in self.__dict__:
+            raise InvalidArgument(
+                f"{type(self).__qualname__}.{name} is what the log says: keep yours under another name"
+            )
+        object.__setattr__(self, name, value)
+
+
+_NOTHING: Any = object()
+
+_HIDES_STATE = (list, dict, set, bytearray, cached_property, type(cache(len)))
+
+
+def _require_no_hidden_state(cls: type[StateMachine], state: set[str]) -> None:
+    """Raise InvalidArgument for a value on the class that a command could change, as no snapshot would hold it.
+
+    Such values are containers without annotation, and caches.
+    """
+    for owner in cls.__mro__:
+        constants = [name for name, hint in inspect.get_annotations(owner).items() if _is_class_variable(hint)]
+        for name, value in vars(owner).items():
+            if isinstance(value, _HIDES_STATE) and not name.startswith("__") and name not in state.union(constants):
+                raise InvalidArgument(
+                    f"{owner.__qualname__}.{name} is a {type(value).__name__} that no snapshot would hold: annotate it "
+                    f"in {cls.__qualname__}, as `{name}: <type>`, or as ClassVar if no command changes it"
+                )
+
+
+def _is_class_variable(hint: Any) -> bool:
+    """Whether an annotation, perhaps as text, is a ClassVar."""
+    if isinstance(hint, str):
+        return hint.replace("typing.", "").startswith("ClassVar")
+    return hint is ClassVar or get_origin(hint) is ClassVar
+
+
+class _Attribute:
+    """One annotated attribute. If its machine is replicated, it tells the journal before the value may change."""
+
+    __slots__ = ("default", "name")
+
+    def __init__(self, name: str, default: Any) -> None:
+        self.name, self.default = name, default
+
+    def __get__(self, machine: StateMachine | None, owner: type) -> Any:
+        if machine is None:
+            return self
+        try:
+            value = machine.__dict__[self.name]
+        except KeyError:
+            raise AttributeError(f"{owner.__qualname__}.{self.name} has no value yet: set it in __init__") from None
+        replicated: Replicated | None = machine.__dict__.get(REPLICATED)
+        if replicated is not None and self.name in replicated.watched and replicated.journal.mode is not Mode.NOTHING:
+            replicated.on_touch(self.name)
+        return value
+
+    def __set__(self, machine: StateMachine, value: Any) -> None:
+        replicated: Replicated | None = machine.__dict__.get(REPLICATED)
+        if replicated is not None:
+            replicated.journal.require_command(f"{type(machine).__qualname__}.{self.name}")
+            replicated.on_touch(self.name)
+        machine.__dict__[self.name] = value
+
+    def __delete__(self, machine: StateMachine) -> None:
+        raise AttributeError(f"{type(machine).__qualname__}.{self.name} is state and can't be deleted: give it a value")
+
+
+REPLICATED = "_aegis_replicated"
+
+
+class Replicated:
+    """What an instance has once it is replicated: its journal, and the attributes whose values can change in place."""
+
+    __slots__ = ("journal", "on_touch", "watched")
+
+    def __init__(self, journal: Journal, watched: frozenset[str], on_touch: Callable[[str], None]) -> None:
+        self.journal, self.watched, self.on_touch = journal, watched, on_touch
+
+
+# --- methods as messages --------------------------------------------------------------------------------------------
+
+
+class Method:
+    """A marked method as messages: its arguments are a tagged array, its result is encoded by its annotation."""
+
+    __slots__ = ("_decode", "_shorter", "arguments", "kind", "name", "result", "signature")
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        kind = getattr(function, MARK, None)
+        if kind is None:
+            raise InvalidArgument(f"{function.__qualname__} is neither a @command nor a @query")
+        self.kind: str = kind
+        self.name = function.__name__
+        where = function.__qualname__
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise InvalidArgument(f"{where} is async or a generator: a replicated method runs to its end at once")
+        hints = hints_of(function, where)
+        self.signature = inspect.signature(function)
+        fields = [_field(where, each, hints) for each in list(self.signature.parameters.values())[1:]]
+        if taken := sorted(_OF_CALLS[kind].intersection(self.signature.parameters)):
+            raise InvalidArgument(f"{where}: parameter {taken[0]} is what callers tell the client: choose another name")
+        if "return" not in hints:
+            raise InvalidArgument(f"{where} doesn't say what it returns: add `-> None` or the type")
+        self.result = _codec(hints["return"], f"{where}: its result")
+        # The type of this method's messages: arrays [name, arguments...].
+        self.arguments: type[msgspec.Struct] = _message(self.name, fields)
+        self._decode = msgspec.msgpack.Decoder(self.arguments).decode
+        # The types of messages without the last parameters, by how many they have.
+        self._shorter = {count: _message(self.name, fields[:count]) for count in range(len(fields))}
+
+    def message(self, arguments: Sequence[Any]) -> msgspec.Struct:
+        """Return the message with these arguments. Leave out the last ones to have their defaults.
+
+        Raises InvalidCommand, which names the parameter, if the nodes can't read them.
+        """
+        called = self._shorter.get(len(arguments), self.arguments)(*arguments)
+        try:
+            self._decode(encode_query(called))
+        except _UNREADABLE as error:
+            raise InvalidCommand(f"{self.name}: {self._what_is_wrong(arguments) or error}") from None
+        return called
+
+    def _what_is_wrong(self, arguments: Sequence[Any]) -> str:
+        """Name the first parameter whose argument can't be read, and say why; "" if each by itself can be read."""
+        for field, value in zip(msgspec.structs.fields(self.arguments), arguments, strict=False):
+            try:
+                msgspec.msgpack.decode(encode_query(value), type=field.type)
+            except _UNREADABLE as error:
+                return f"parameter {field.name}: {error}"
+        return ""
+
+    def answer(self, value: Any) -> Any:
+        """Return a result as it is sent. Raises TypeError if it is too large or not of the annotated type."""
+        try:
+            return self.result.answer(value)
+        except TypeError as error:
+            raise TypeError(f"the result of {self.name}: {error}") from None
+
+
+@cache
+def method_of(function: Callable[..., Any]) -> Method:
+    """Return a marked function as messages. Raises InvalidArgument, which says what to change, if it can't be."""
+    return Method(function)
+
+
+def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Struct:
+    """Return the command or query that calls `function`, such as `Inventory.reserve`, to be proposed or asked.
+
+    Parameters at the end that have no value are left out, so that nodes that don't know them yet can read it too.
+    Raises InvalidArgument if the arguments don't fit the signature, and InvalidCommand if one is of the wrong type.
+    """
+    method = method_of(getattr(function, "__func__", function))
+    try:
+        bound = method.signature.bind(None, *args, **kwargs)
+    except TypeError as error:
+        raise InvalidArgument(f"{method.name}: {error}") from None
+    given = [name for name in bound.arguments if name in method.arguments.__struct_fields__]
+    count = method.arguments.__struct_fields__.index(given[-1]) + 1 if given else 0
+    bound.apply_defaults()
+    return method.message(bound.args[1 : count + 1])
+
+
+def decode_answer(function: Callable[..., Any], body: bytes) -> Any:
+    """Return the result of `function` from the body of an OK reply, by the function's annotation."""
+    return method_of(getattr(function, "__func__", function)).result.decode(body)
+
+
+def hints_of(annotated: Any, where: str) -> dict[str, Any]:
+    """Return the resolved annotations of a class or function. Raises InvalidArgument if one can't be resolved."""
+    try:
+        return get_type_hints(annotated, include_extras=True)
+    except NameError as error:
+        raise InvalidArgument(f"{where}: {error}; define the types it uses at the top of its module") from None
+
+
+def _message(name: str, fields: list[Any]) -> type[msgspec.Struct]:
+    """Return a type of messages that are arrays: the method's name, then these fields."""
+    return msgspec.defstruct(name, fields, tag=name, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True)
+
+
+def _field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> Any:
+    """Return a parameter as a field of a message. Raises InvalidArgument, which says what to change, if it can't be."""
+    name = parameter.name
+    if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+        raise InvalidArgument(f"{where}: parameter {name} is variable or keyword-only: make it an ordinary one")
+    if name not in hints:
+        raise InvalidArgument(f"{where}: parameter {name} has no type: annotate it")
+    try:
+        shape_of(hints[name])
+    except Unsupported as error:
+        raise InvalidArgument(f"{where}: parameter {name} {error}") from None
+    if parameter.default is parameter.empty:
+        return name, hints[name]
+    default = parameter.default
+    return name, hints[name], msgspec.field(default_factory=lambda: copy.deepcopy(default))
+
+
+def _codec(hint: Any, what: str) -> Codec:
+    """Return the codec of an annotation. Raises InvalidArgument with `what` in front if it can't be replicated."""
+    try:
+        return Codec(hint)
+    except Unsupported as error:
+        raise InvalidArgument(f"{what} {error}") from None

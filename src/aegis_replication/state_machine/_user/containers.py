@@ -1,0 +1,102 @@
+"""Containers within users' values: sets get the same order everywhere, and types that snapshots lose are found."""
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from functools import cache
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from aegis_replication.state_machine._user.ordered_sets import OrderedFrozenSet, OrderedSet, one_order
+
+_HOLD_NOTHING = frozenset((type(None), bool, int, float, str, bytes))
+_KEPT = frozenset((dict, list, set, frozenset, OrderedSet, OrderedFrozenSet))
+
+_INSTEAD = {
+    "defaultdict": "use a dict, and `get(key, 0)` or `setdefault(key, [])` where a key may be missing",
+    "Counter": "use a dict, and count by `counts[key] = counts.get(key, 0) + 1`",
+    "OrderedDict": "use a dict, which keeps the order of its keys, too",
+    "deque": "use a list, and `pop(0)` to take its first element",
+}
+
+
+class OwnDict(dict[Any, Any]):
+    """The base of the dicts that this package puts into a user's state in place of plain ones."""
+
+    __slots__ = ()
+
+
+def in_order(value: Any) -> Any:
+    """Return `value` with the same order in every process for each set within it. Lists and objects change in place."""
+    kind: Any = type(value)
+    if kind in _HOLD_NOTHING:
+        return value
+    if kind is set or kind is frozenset:
+        return one_order(value)
+    if kind is dict:
+        return {in_order(key): in_order(each) for key, each in value.items()}
+    if kind is list:
+        value[:] = map(in_order, value)
+    elif isinstance(value, tuple):
+        return tuple(map(in_order, value)) if kind is tuple else kind(*map(in_order, value))
+    else:
+        for name in _fields(kind):
+            before = getattr(value, name)
+            after = in_order(before)
+            if after is not before:
+                _put(value, name, after)
+    return value
+
+
+def lost_type(value: Any, *, has_parts: bool = True) -> str:
+    """Return the name of the first type within `value` that a snapshot turns into a builtin one, such as defaultdict.
+
+    Returns "" if there is none. `has_parts` is False for a value that can't hold further containers.
+    """
+    kind: Any = type(value)
+    name, parts_of = _kind(kind)
+    if name or parts_of is None or not has_parts:
+        return name
+    for part in parts_of(value):
+        if type(part) not in _HOLD_NOTHING and (name := lost_type(part)):
+            return name
+    return ""
+
+
+@cache
+def _kind(cls: Any) -> tuple[str, Callable[[Any], Iterable[Any]] | None]:
+    """Return the name of `cls` if a snapshot loses that type, else "", and a function that returns a value's parts.
+
+    The function is None if the parts can't be containers.
+    """
+    if issubclass(cls, (dict, list, set, frozenset)) and cls not in _KEPT and not issubclass(cls, OwnDict):
+        return str(cls.__name__), None
+    if issubclass(cls, dict):
+        return "", dict.values
+    if issubclass(cls, (list, tuple)):
+        return "", iter
+    names = _fields(cls)
+    return "", attrgetter(names[0], *names) if names else None  # two names at least, so that it gives a tuple
+
+
+def instead_of(container: str, otherwise: str = "use a plain dict, list or set") -> str:
+    """Return advice, as a clause, on what to use in a state in place of a container type of this name."""
+    return _INSTEAD.get(container, otherwise)
+
+
+@cache
+def _fields(cls: Any) -> tuple[str, ...]:
+    """Return the names of the fields of a msgspec.Struct or a dataclass; none for any other class."""
+    if issubclass(cls, msgspec.Struct):
+        names: tuple[str, ...] = cls.__struct_fields__
+        return names
+    return tuple(field.name for field in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else ()
+
+
+def _put(owner: Any, name: str, value: Any) -> None:
+    """Set a field of an object that may be frozen."""
+    if isinstance(owner, msgspec.Struct):
+        msgspec.structs.force_setattr(owner, name, value)
+    else:
+        object.__setattr__(owner, name, value)

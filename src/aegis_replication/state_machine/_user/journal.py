@@ -1,0 +1,395 @@
+"""The changes that a user's command makes, so that they can be undone if it raises.
+
+While a command runs, the journal keeps the old value of each key of a dict attribute that the command wrote (or got a
+mutable value of), and of each other attribute that it wrote (or got, if its value is mutable). When the command
+returns, all these values are settled: checked against their annotation, and replaced by what would come back from a
+snapshot. So each state can be saved, and a replica that restores it has the same state.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
+from functools import cache
+from typing import Any
+from weakref import ref
+
+from aegis_replication.state_machine._user.containers import OwnDict, instead_of, lost_type
+from aegis_replication.state_machine._user.ordered_sets import OrderedKeys
+from aegis_replication.state_machine._user.shapes import Codec
+
+LOG = logging.getLogger("aegis.state_machine")
+
+ABSENT = object()
+"""In place of the old value of a key that wasn't there."""
+
+
+class Mode(Enum):
+    """What a user's machine runs now."""
+
+    NOTHING = 0
+    COMMAND = 1
+    QUERY = 2
+
+
+class ReadOnly(TypeError):
+    """Something other than a command tried to change the state."""
+
+
+class Journal:
+    """The changes that the running command has made to one machine."""
+
+    __slots__ = ("_attributes", "_dicts", "mode")
+
+    def __init__(self) -> None:
+        self.mode = Mode.NOTHING
+        # Attributes that were or may have been changed. The first function of each puts the old value back, the second
+        # one settles the new value and returns whether it differs.
+        self._attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
+        # Dict attributes of which single keys were or may have been changed.
+        self._dicts: list[TrackedDict] = []
+
+    def require_command(self, what: str) -> None:
+        """Raise ReadOnly unless a command is running: nothing else may change `what`."""
+        if self.mode is Mode.QUERY:
+            raise ReadOnly(f"a @query must not change {what}: make it a @command")
+        if self.mode is Mode.NOTHING:
+            raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
+
+    def knows(self, name: str) -> bool:
+        """Whether attribute `name` is remembered already."""
+        return name in self._attributes
+
+    def remember(self, name: str, undo: Callable[[], Any], settle: Callable[[], bool]) -> None:
+        """Remember attribute `name`, which may change from now on."""
+        self._attributes[name] = (undo, settle)
+
+    def remember_dict(self, changing: "TrackedDict") -> None:
+        """Remember a dict attribute of which a key may change from now on."""
+        self._dicts.append(changing)
+
+    def commit(self) -> None:
+        """Settle all remembered values and forget the old ones. Raises TypeError for a value of the wrong type.
+
+        Then nothing is forgotten, and `rollback` can still undo all changes.
+        """
+        self._settle()
+        self._end()
+
+    def require_unchanged(self, query: str) -> None:
+        """Raise ReadOnly if `query` changed a value that it got. Then nothing is forgotten, as in `commit`."""
+        if self._settle():
+            raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
+        self._end()
+
+    def _settle(self) -> bool:
+        """Settle all remembered values; returns whether any was changed."""
+        changes = [changed.settle() for changed in self._dicts]
+        changes += [settle() for _, settle in self._attributes.values()]
+        return any(changes)
+
+    def rollback(self) -> None:
+        """Undo all changes."""
+        for changed in self._dicts:
+            changed.undo()
+        for undo, _ in self._attributes.values():
+            undo()
+        self._end()
+
+    def _end(self) -> None:
+        """Forget all old values: nothing runs any more."""
+        for changed in self._dicts:
+            changed.saved, changed.left = {}, {}
+        self._dicts.clear()
+        self._attributes.clear()
+        self.mode = Mode.NOTHING
+
+
+def warn_of_lost_type(where: str, value: Any, *, has_parts: bool) -> None:
+    """Log it if a command put a container into attribute `where` of which the state keeps only the members.
+
+    This is no error, since earlier programs, which know no such error, may have carried out the same command.
+    """
+    if name := lost_type(value, has_parts=has_parts):
+        _warn_once(where, name)
+
+
+@cache
+def _warn_once(where: str, name: str) -> None:
+    """Log the warning once for each attribute and type."""
+    LOG.warning("%s was given a %s, which becomes a builtin type after the command: %s", where, name, instead_of(name))
+
+
+class FrozenItems:
+    """The items of a dict as they were when this object was made, while commands go on changing values in place.
+
+    Nothing is encoded in advance. Before a value changes, its bytes are made anyway, to put it back if the command
+    raises. They are kept here too.
+    """
+
+    __slots__ = ("__weakref__", "before", "keys", "values")
+
+    def __init__(self, items: dict[Any, Any]) -> None:
+        self.keys, self.values = list(dict.keys(items)), list(dict.values(items))
+        # The former bytes of values that may have changed since, by `id` of the value. `values` keeps these alive, so
+        # that no other value gets the same `id`.
+        self.before: dict[int, bytes] = {}
+
+
+class TrackedDict(OwnDict):
+    """A dict attribute of a user's machine. It tells the journal of each key before that changes.
+
+    This class is for values that can't change in place.
+    """
+
+    __slots__ = ("_keys", "_name", "_values", "journal", "left", "saved")
+
+    def __init__(self, items: dict[Any, Any], name: str, keys: Codec, values: Codec, journal: Journal) -> None:
+        super().__init__(items)
+        self._name, self._keys, self._values, self.journal = name, keys, values, journal
+        # What keys held before the running command, in the form of `_save`; ABSENT for keys that weren't there.
+        self.saved: dict[Any, Any] = {}
+        # The keys that it removed, each with the very object that was the key: an equal one may be of another type.
+        self.left: dict[Any, Any] = {}
+
+    def touch(self, key: Any) -> None:
+        """Keep what puts back the value of `key`, which is about to change. Raises ReadOnly unless a command runs."""
+        if self.journal.mode is not Mode.COMMAND:
+            self.journal.require_command(self._name)
+        self.keep(key)
+
+    def keep(self, key: Any) -> None:
+        """Keep what puts back the value of `key`."""
+        saved = self.saved
+        if not saved:
+            self.journal.remember_dict(self)
+        if key not in saved:
+            saved[key] = self._save(dict.__getitem__(self, key)) if key in self else ABSENT
+
+    def settle(self) -> bool:
+        """Settle the remembered values; returns whether any was changed."""
+        changed = False
+        for key, saved in self.saved.items():
+            if key not in self:  # removed, which only a command can do
+                continue
+            try:
+                if self._settle_value(key, saved, dict.__getitem__(self, key)):
+                    changed = True
+            except TypeError as error:
+                raise TypeError(f"{self._name}[{key!r}]: {error}") from None
+        return changed
+
+    def undo(self) -> None:
+        """Put back what the running command changed."""
+        for key, saved in self.saved.items():
+            if key in self.left or saved is ABSENT:
+                dict.pop(self, key, None)
+            else:
+                dict.__setitem__(self, key, self._unsave(saved))  # which leaves the key as it is
+        # The key that was removed last is put back first. So the order is as it was, unless keys behind a removed one
+        # stayed. Each of those would have to be put in anew, which takes a second for a million.
+        for key, was in reversed(self.left.items()):
+            dict.__setitem__(self, was, self._unsave(self.saved[key]))
+
+    def _settle_key(self, key: Any) -> Any:
+        """Return a new key as it would come back from a snapshot.
+
+        Raises TypeError if that one is only equal to `key`, as 1.0 is to 1, and not the same.
+        """
+        settled = self._keys.settled(key)
+        if settled is not key and (
+            type(settled) is not type(self._keys.in_order(key)) or self._keys.encode(settled) != self._keys.encode(key)
+        ):
+            raise TypeError(f"{self._name}[{key!r}]: this key would come back as {settled!r}")
+        return settled
+
+    def _save(self, value: Any) -> Any:
+        """Return what `_unsave` makes the value of again. Here it is the value itself, since nothing can change it."""
+        return value
+
+    def _unsave(self, saved: Any) -> Any:
+        """Return the value that `_save` was given, or an equal one."""
+        return saved
+
+    def _settle_value(self, key: Any, saved: Any, value: Any) -> bool:
+        """Settle one value; returns whether it was changed."""
+        if value is saved:
+            return False
+        dict.__setitem__(self, key, self._values.settled(value))
+        return True
+
+    # --- all methods that change a dict ---
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.touch(key)
+        if key not in self:
+            key = self._settle_key(key)
+        dict.__setitem__(self, key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        self.pop(key)
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        """Remove a key and return its value, as a dict does."""
+        self.touch(key)
+        if self.saved[key] is not ABSENT and key not in self.left:
+            self.left[key] = _known(self, key)
+        return dict.pop(self, key, *default)
+
+    def popitem(self) -> tuple[Any, Any]:
+        """Remove and return the last item, as a dict does."""
+        for key in reversed(self):
+            self.touch(key)
+            if self.saved[key] is not ABSENT:
+                self.left.setdefault(key, key)
+            break
+        return dict.popitem(self)
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        """Return the value of a key, set to `default` if it is missing, as a dict does."""
+        if key not in self:
+            self[key] = default
+        self.touch(key)
+        return dict.__getitem__(self, key)
+
+    def update(self, *others: Any, **named: Any) -> None:
+        """Set several keys, as a dict does."""
+        for key, value in dict(*others, **named).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> "TrackedDict":
+        self.update(other)
+        return self
+
+    def clear(self) -> None:
+        """Remove all keys, as a dict does."""
+        while self:
+            self.popitem()
+
+    # --- methods that return copies ---
+
+    def freeze(self) -> FrozenItems:
+        """Return the items as they are now, for a snapshot."""
+        return FrozenItems(self)
+
+    def keys(self) -> Any:
+        """Return the keys. Sets made of them have the same order on all replicas."""
+        return OrderedKeys(self)
+
+    def copy(self) -> dict[Any, Any]:
+        """Return a plain dict with the same items."""
+        return dict(self)
+
+    def __or__(self, other: Any) -> Any:
+        return dict(self) | other
+
+    def __ror__(self, other: Any) -> Any:
+        return other | dict(self)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return dict, (dict(self),)
+
+    @classmethod
+    def fromkeys(cls, keys: Iterable[Any], value: Any = None) -> dict[Any, Any]:
+        """Return a plain dict, as `dict.fromkeys` does."""
+        return dict.fromkeys(keys, value)
+
+
+def _known(keys: dict[Any, Any], key: Any) -> Any:
+    """Return the object in `keys` that equals `key`. It may be of another type, as 1.0 is equal to 1."""
+    asked = _Asked(key)
+    try:
+        dict.__contains__(keys, asked)
+    except Exception:  # the key's __eq__ can't compare it with other types
+        return key
+    return asked.met
+
+
+class _Asked:
+    """Stands for a key in a look-up, and notes in `met` which key of the dict it was equal to."""
+
+    __slots__ = ("key", "met")
+
+    def __init__(self, key: Any) -> None:
+        self.key = self.met = key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __eq__(self, other: object) -> bool:
+        if self.key != other:
+            return False
+        self.met = other
+        return True
+
+
+class TrackedDictOfMutables(TrackedDict):
+    """A dict attribute whose values can change in place. So each value that is handed out may have been changed.
+
+    It has an `__iter__` of its own, since C code otherwise copies a dict subclass without calling its methods.
+    """
+
+    __slots__ = ("_frozen",)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        # The copies that are still being written to snapshots.
+        self._frozen: list[ref[FrozenItems]] = []
+
+    def freeze(self) -> FrozenItems:
+        """Return the items as they are now, and keep the bytes of values that change before these are written."""
+        frozen = super().freeze()
+        self._frozen.append(ref(frozen, self._frozen.remove))
+        return frozen
+
+    def _save(self, value: Any) -> Any:
+        """Return the value, to recognise it, and its bytes."""
+        encoded = self._values.encode(value)
+        for each in self._frozen:
+            if (frozen := each()) is not None:
+                frozen.before.setdefault(id(value), encoded)
+        return value, encoded
+
+    def _unsave(self, saved: Any) -> Any:
+        """Return a value equal to the one that `_save` was given."""
+        return self._values.restored(saved[1])
+
+    def _settle_value(self, key: Any, saved: Any, value: Any) -> bool:
+        """Settle one value; returns whether it was changed."""
+        encoded = self._values.encode(value)
+        dict.__setitem__(self, key, self._values.loaded(encoded))  # always, as an unequal value may have equal bytes
+        if saved is not ABSENT and value is saved[0] and encoded == saved[1]:
+            return False
+        warn_of_lost_type(self._name, value, has_parts=self._values.shape.has_parts)
+        return True
+
+    def _hand_out(self, key: Any) -> None:
+        """Keep what puts back a value that a command or query gets now."""
+        if self.journal.mode is not Mode.NOTHING:
+            self.keep(key)
+
+    def __getitem__(self, key: Any) -> Any:
+        if key in self:
+            self._hand_out(key)
+        return dict.__getitem__(self, key)
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        """Return the value of a key, or `default`, as a dict does."""
+        return self[key] if key in self else default  # noqa: SIM401 - this is `get`
+
+    def __iter__(self) -> Iterator[Any]:
+        return dict.__iter__(self)
+
+    def values(self) -> Any:
+        """Return all values, as a dict does."""
+        self._hand_out_all()
+        return dict.values(self)
+
+    def items(self) -> Any:
+        """Return all items, as a dict does."""
+        self._hand_out_all()
+        return dict.items(self)
+
+    def _hand_out_all(self) -> None:
+        """Keep what puts back each value, since a command or query gets all of them now."""
+        for key in self:
+            self._hand_out(key)

@@ -1,0 +1,483 @@
+"""Users' own classes behind a log: commands that are undone if they raise, and snapshots by annotation."""
+
+import re
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextvars import Context
+from inspect import getattr_static, signature
+from itertools import chain, islice
+from typing import Any, Final, Union
+
+import msgspec
+
+from aegis_replication.errors import IncompatibleVersion, InvalidArgument, ProtocolError, WrongIdentity
+from aegis_replication.log import Entry
+from aegis_replication.state_machine._user.api import (
+    COMMAND_KIND,
+    MARK,
+    REPLICATED,
+    Method,
+    Replicated,
+    StateMachine,
+    hints_of,
+    method_of,
+)
+from aegis_replication.state_machine._user.containers import in_order, instead_of, lost_type
+from aegis_replication.state_machine._user.journal import (
+    FrozenItems,
+    Journal,
+    Mode,
+    TrackedDict,
+    TrackedDictOfMutables,
+    warn_of_lost_type,
+)
+from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
+from aegis_replication.state_machine.base import (
+    FAILED,
+    INVALID,
+    CommandMachine,
+    DurableCommandMachine,
+    Failure,
+    Machine,
+)
+from aegis_replication.state_machine.commands import join_commands
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.misdirected import misdirected
+from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS, SessionMachine
+
+FORMAT_VERSION: Final = 1
+PIECE_BYTES: Final = 256 * 1024
+
+_CURE: Final = "run the version that wrote it, or a newer one"
+_ERROR_TEXT_MAX: Final = 1_000
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+_ENCODER = msgspec.msgpack.Encoder()
+_ARRAY_OF_TWO: Final = b"\x92"  # msgpack's fixarray
+
+
+class _Head(msgspec.Struct, frozen=True, array_like=True):
+    """A snapshot's first piece."""
+
+    kind: str
+    format_version: int
+    clock_ms: int
+    index: int
+    attributes: tuple[str, ...]
+
+
+class _Piece(msgspec.Struct, frozen=True, array_like=True):
+    """Part of an attribute: some pairs of a tracked dict, or some bytes of another value."""
+
+    attribute: str
+    data: bytes
+
+
+_HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
+_PIECE_DECODER = msgspec.msgpack.Decoder(_Piece)
+
+
+class _Value:
+    """How an attribute that is no plain dict is changed and stored: as a whole."""
+
+    __slots__ = ("_codec", "watched", "where")
+
+    def __init__(self, hint: Any, where: str) -> None:
+        self.where = where
+        self._codec = Codec(hint)
+        # Whether its value can change without being set.
+        self.watched = self._codec.shape.mutable
+
+    def settled(self, value: Any, journal: Journal) -> Any:
+        """Return a value as it would come back from a snapshot."""
+        return self._codec.settled(value)
+
+    def touch(self, state: dict[str, Any], name: str, journal: Journal) -> None:
+        """Tell the journal how to put back the value of attribute `name`, which may change from now on."""
+        before = state[name]
+        if not self.watched:
+            journal.remember(name, lambda: state.__setitem__(name, before), lambda: self._settle(state, name, before))
+            return
+        encoded = self._codec.encode(before)
+        journal.remember(
+            name,
+            lambda: state.__setitem__(name, self._codec.restored(encoded)),
+            lambda: self._settle(state, name, before, encoded),
+        )
+
+    def _settle(self, state: dict[str, Any], name: str, before: Any, encoded: bytes | None = None) -> bool:
+        """Replace a changed value by what would come back from a snapshot; returns whether it was changed."""
+        value = state[name]
+        try:
+            if encoded is None and value is before:
+                return False
+            state[name] = self._codec.settled(value)  # always, as an unequal value may have equal bytes
+            if value is before and self._codec.encode(value) == encoded:
+                return False
+        except TypeError as error:
+            raise TypeError(f"{self.where}: {error}") from None
+        warn_of_lost_type(self.where, value, has_parts=self._codec.shape.has_parts)
+        return True
+
+    def freeze(self, value: Any) -> Iterator[bytes]:
+        """Return the value as of now in encoded parts."""
+        encoded = self._codec.encode(value)
+        return (encoded[first : first + PIECE_BYTES] for first in range(0, len(encoded), PIECE_BYTES))
+
+    def thawed(self, parts: list[bytes], journal: Journal) -> Generator[None, None, Any]:
+        """Return the value that `freeze` wrote, in steps."""
+        yield
+        return self._codec.restored(b"".join(parts))
+
+
+class _Table:
+    """How a dict attribute is changed and stored: key by key."""
+
+    __slots__ = ("_class", "_keys", "_pair", "_pairs", "_values", "watched", "where")
+
+    def __init__(self, key: Any, value: Any, where: str) -> None:
+        self.where = where
+        self._keys = Codec(key)
+        self._values = Codec(value, beside_set=self._keys.shape.has_set)
+        pair: Any = tuple[key, value]
+        self._pair, self._pairs = Codec(pair), Codec(list[pair])
+        self._class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
+        self.watched = False
+
+    def settled(self, value: Any, journal: Journal) -> TrackedDict:
+        """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
+        if not isinstance(value, dict):
+            raise TypeError(f"{self.where}: expected a dict, got {type(value).__name__}")
+        items: dict[Any, Any] = {}
+        try:
+            for key, each in dict.items(value):
+                items[self._keys.settled(key)] = self._values.settled(each)
+        except TypeError as error:
+            raise TypeError(f"{self.where}: {error}") from None
+        return self._class(items, self.where, self._keys, self._values, journal)
+
+    def touch(self, state: dict[str, Any], name: str, journal: Journal) -> None:
+        """Tell the journal how to put back the whole dict, which may be replaced from now on."""
+        before = state[name]
+
+        def settle() -> bool:
+            """If the command has replaced the dict, check and track the new one. Return whether it has."""
+            if state[name] is before:
+                return False
+            warn_of_lost_type(self.where, state[name], has_parts=self._values.shape.mutable)
+            state[name] = self.settled(state[name], journal)
+            return True
+
+        journal.remember(name, lambda: state.__setitem__(name, before), settle)
+
+    def freeze(self, value: TrackedDict) -> Iterator[bytes]:
+        """Return the items as of now in encoded parts."""
+        return self._parts(value.freeze())
+
+    def _parts(self, frozen: FrozenItems) -> Iterator[bytes]:
+        """Yield frozen items in parts of about PIECE_BYTES."""
+        before, encoded = frozen.before, list[bytes]()
+        size = 0
+        for pair in zip(frozen.keys, frozen.values, strict=True):
+            if before and (value := before.pop(id(pair[1]), None)) is not None:
+                encoded.append(_ARRAY_OF_TWO + self._keys.encode(pair[0]) + value)
+            else:
+                encoded.append(self._pair.encode(pair))
+            size += len(encoded[-1])
+            if size >= PIECE_BYTES:
+                yield join_commands(encoded)
+                encoded, size = [], 0
+        if encoded:
+            yield join_commands(encoded)
+
+    def thawed(self, parts: list[bytes], journal: Journal) -> Generator[None, None, TrackedDict]:
+        """Return the dict that `freeze` wrote, a part a step."""
+        items: dict[Any, Any] = {}
+        for part in parts:
+            items.update(self._pairs.restored(part))
+            yield
+        return self._class(items, self.where, self._keys, self._values, journal)
+
+
+class UserMachine:
+    """The CommandMachine that runs the commands and queries of a user's StateMachine."""
+
+    __slots__ = ("_attributes", "_beginning", "_journal", "_queries", "_query", "handlers", "kind", "machine")
+
+    def __init__(self, machine: StateMachine) -> None:
+        self.kind = type(machine).__name__
+        self.machine = machine
+        if REPLICATED in machine.__dict__:
+            raise InvalidArgument(f"this {self.kind} is replicated already: give each node an instance of its own")
+        self._journal = Journal()
+        self._attributes = _attributes(machine)
+        for name, attribute in self._attributes.items():
+            if name not in machine.__dict__:
+                raise InvalidArgument(f"{attribute.where} has no value: set it in __init__ or in the class body")
+            if lost := lost_type(machine.__dict__[name]):
+                raise InvalidArgument(
+                    f"{attribute.where} begins with a {lost}, which no snapshot gives back as one: {instead_of(lost)}"
+                )
+            try:
+                machine.__dict__[name] = attribute.settled(machine.__dict__[name], self._journal)
+            except TypeError as error:
+                raise InvalidArgument(
+                    f"{attribute.where} begins with a value that is not of its type: {error}"
+                ) from None
+        # The first value of each attribute, encoded, for attributes that an older snapshot lacks.
+        self._beginning = {name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()}
+        handlers: dict[type, Callable[[Any], Any]] = {}
+        self._queries: dict[type, Callable[[Any], Any]] = {}
+        for name, method in _methods(type(machine)).items():
+            bound = getattr(machine, name)
+            if method.kind == COMMAND_KIND:
+                handlers[method.arguments] = self._command_handler(bound, method)
+            else:
+                self._queries[method.arguments] = self._query_handler(bound, method)
+        self.handlers: Mapping[type, Callable[[Any], Any]] = handlers
+        if not handlers:
+            raise InvalidArgument(f"{self.kind} has no @command: nothing could ever change its state")
+        self._query: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*self._queries, None)])
+        watched = frozenset(name for name, each in self._attributes.items() if each.watched)
+        machine.__dict__[REPLICATED] = Replicated(self._journal, watched, self._on_touch)
+
+    def _on_touch(self, name: str) -> None:
+        """Have the journal remember attribute `name`, which may change from now on."""
+        if not self._journal.knows(name):
+            self._attributes[name].touch(self.machine.__dict__, name, self._journal)
+
+    # --- commands ---
+
+    def begin(self, entry: Entry) -> None:
+        """Note the entry of the next commands. Its stamp is their clock."""
+        self.machine.__dict__["clock_ms"] = entry.stamp >> STAMP_LOGICAL_BITS
+        self.machine.__dict__["index"] = entry.index
+
+    def check(self, command: Any) -> None:
+        """Check nothing: decoding has checked the types, and the limits on packets bound the sizes."""
+
+    def _command_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
+        """Return the function that carries out a command, or undoes it and returns a Failure if it raises."""
+        journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
+
+        def handle(call: Any, *, has_all_room: bool = False) -> Any:
+            """Run the command and return its result; if it raises, undo its changes and return a Failure."""
+            journal.mode = Mode.COMMAND
+            try:
+                result = answer(Context().run(bound, *values_of(call)))
+                journal.commit()  # after `answer` has copied the result, which may be a part of the state
+            except MemoryError:  # only this node lacks memory: it must stop, or its state would differ
+                raise MemoryError(
+                    f"{method.name} took more memory than this node has. Should it end every node, let it refuse such "
+                    "arguments by raising an error, and start them again: it was carried out nowhere"
+                ) from None
+            except RecursionError as error:
+                journal.rollback()
+                # How much of the stack was left for this call differs between nodes, and from start to start.
+                return _failure(error) if has_all_room else with_all_room(lambda: handle(call, has_all_room=True))
+            except KeyboardInterrupt:  # meant for the program, not raised by the command
+                raise
+            except BaseException as error:
+                journal.rollback()
+                return _failure(error)
+            return result
+
+        return handle
+
+    # --- queries ---
+
+    def query(self, query: bytes) -> Any:
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
+        try:
+            asked = self._query.decode(query)
+        except Exception as error:  # of a user's types, too
+            why = misdirected(query, self._queries, self.kind) or f"not a query of {self.kind}: {error}"
+            return Failure(INVALID, why)
+        handler = self._queries.get(type(asked))
+        return handler(asked) if handler is not None else Failure(INVALID, f"not a query of {self.kind}: nil")
+
+    def _query_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
+        """Return the function that answers a query, with a Failure if it raises or changes something."""
+        journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
+
+        def handle(call: Any) -> Any:
+            """Run the query and return its result, or a Failure if it raises or changes the state."""
+            journal.mode = Mode.QUERY
+            try:
+                result = answer(Context().run(bound, *values_of(call)))
+                journal.require_unchanged(method.name)
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:
+                journal.rollback()
+                return _failure(error)
+            return result
+
+        return handle
+
+    # --- snapshots ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
+        machine = self.machine
+        head = _Head(self.kind, FORMAT_VERSION, machine.clock_ms, machine.index, tuple(self._attributes))
+        return _pieces(head, self._frozen())
+
+    def _frozen(self) -> list[tuple[str, Iterator[bytes]]]:
+        """Return the name of each attribute and its value as of now, in encoded parts."""
+        state = self.machine.__dict__
+        return [(name, each.freeze(state[name])) for name, each in self._attributes.items()]
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the state as the pieces by which replicas are compared.
+
+        Attributes as at the start are left out: an earlier class may lack them.
+        """
+        head = _Head(self.kind, FORMAT_VERSION, self.machine.clock_ms, self.machine.index, ())
+        return _pieces(head, [(name, self._unless_begun(name, parts)) for name, parts in self._frozen()])
+
+    def _unless_begun(self, name: str, parts: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield `parts`, or nothing if the attribute still has its first value."""
+        beginning = self._beginning[name]
+        first = list(islice(parts, len(beginning) + 1))
+        if first != beginning:
+            yield from chain(first, parts)
+
+    def restore(self, pieces: Iterable[bytes]) -> None:
+        """Replace the state by the one that `freeze` wrote."""
+        for _ in self.restore_in_steps(pieces):
+            pass
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        stream = iter(pieces)
+        head = _HEAD_DECODER.decode(next(stream, b""))
+        if head.kind != self.kind:
+            raise WrongIdentity(f"a snapshot of {head.kind}, for {self.kind}: start this node with the former")
+        if head.format_version != FORMAT_VERSION:
+            raise IncompatibleVersion(f"a state of format {head.format_version}: this program knows {FORMAT_VERSION}")
+        if unknown := sorted(set(head.attributes) - set(self._attributes)):
+            raise IncompatibleVersion(
+                f"a snapshot of {self.kind} holds {', '.join(unknown)}, which this class doesn't have: {_CURE}"
+            )
+        parts: dict[str, list[bytes]] = {name: [] for name in head.attributes}
+        for piece in map(_PIECE_DECODER.decode, stream):
+            if piece.attribute not in parts:
+                raise ProtocolError(
+                    f"a snapshot of {self.kind} has a piece of {piece.attribute!r}, which it doesn't name"
+                )
+            parts[piece.attribute].append(piece.data)
+            yield
+        state: dict[str, Any] = {}
+        for name, each in self._attributes.items():
+            try:
+                state[name] = yield from each.thawed(parts.get(name, self._beginning[name]), self._journal)
+            except TypeError as error:
+                raise IncompatibleVersion(
+                    f"a snapshot of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"
+                ) from None
+        self.machine.__dict__.update(state, clock_ms=head.clock_ms, index=head.index)
+
+
+def _pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot."""
+    yield _ENCODER.encode(head)
+    for name, parts in frozen:
+        for part in parts:
+            yield _ENCODER.encode(_Piece(name, part))
+
+
+def with_all_room(run: Callable[[], Any]) -> Any:
+    """Return what `run` returns. It may nest calls as deeply as Python allows in all, however deep the stack is now."""
+
+    def room_from(depth: int) -> int:
+        """Recurse until Python refuses, and return the depth that was reached."""
+        try:
+            return room_from(depth + 1)
+        except RecursionError:
+            return depth
+
+    limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(2 * limit - room_from(0))
+    try:
+        return run()
+    finally:
+        sys.setrecursionlimit(limit)
+
+
+def _failure(error: BaseException) -> Failure:
+    """Return an error that a user's method raised as a result, the same on all replicas."""
+    try:
+        text = _ADDRESS.sub("", str(error))[:_ERROR_TEXT_MAX]  # an address would differ between replicas
+    except Exception:
+        text = "its text can't be made: __str__ raises, too"
+    return Failure(FAILED, [type(error).__name__, text.encode(errors="replace").decode()])
+
+
+def _attributes(machine: StateMachine) -> dict[str, "_Value | _Table"]:
+    """Return how each attribute is stored, in alphabetical order. Raises InvalidArgument for one that can't be."""
+    owner = type(machine).__qualname__
+    hints = hints_of(type(machine), owner)
+    found: dict[str, _Value | _Table] = {}
+    for name in sorted(machine._aegis_attributes):
+        where, hint = f"{owner}.{name}", hints[name]
+        try:
+            pair = key_and_value(hint)
+            found[name] = _Table(*pair, where) if pair else _Value(hint, where)
+        except Unsupported as error:
+            raise InvalidArgument(f"{where} {error}") from None
+    return found
+
+
+def _arguments_of(method: Method) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a function that returns the arguments of a call. Their sets have the same order on all replicas."""
+    if holds_text_set(method.arguments):
+        return lambda call: msgspec.structs.astuple(in_order(call))
+    return msgspec.structs.astuple
+
+
+def _methods(cls: type) -> dict[str, Method]:
+    """Return the methods of a class that are marked @command or @query, by name."""
+    found: dict[str, Method] = {}
+    for name in dir(cls):
+        function = getattr_static(cls, name)
+        if callable(function) and hasattr(function, MARK):
+            found[name] = method_of(function)
+    return found
+
+
+def _instance_of(cls: type[StateMachine]) -> StateMachine:
+    """Make an instance of a user's class. Raises InvalidArgument if its `__init__` needs arguments."""
+    try:
+        signature(cls).bind()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"{cls.__qualname__}: {error}: every replica makes its own, so give the parameters of __init__ defaults"
+        ) from None
+    return cls()
+
+
+def machine_for(machine: Any = None) -> Machine:
+    """Return the Machine that a node replicates, made of what its user gave.
+
+    None makes a key-value store. A StateMachine (or its class), another CommandMachine, or a DurableCommandMachine is
+    wrapped with sessions. A whole Machine is returned as it is. Raises InvalidArgument for anything else.
+    """
+    if isinstance(machine, type) and issubclass(machine, StateMachine):
+        machine = _instance_of(machine)
+    if machine is None:
+        return SessionMachine(KeyValueMachine())
+    if isinstance(machine, StateMachine):
+        return SessionMachine(UserMachine(machine))
+    if hasattr(machine, "handlers") and hasattr(machine, "commit"):
+        own: DurableCommandMachine = machine
+        return DurableSessionMachine(own)
+    if hasattr(machine, "handlers"):
+        inner: CommandMachine = machine
+        return SessionMachine(inner)
+    if hasattr(machine, "apply") and hasattr(machine, "freeze"):
+        whole: Machine = machine
+        return whole
+    raise InvalidArgument(
+        f"{machine!r} is no state machine: derive from StateMachine, or leave it out for a key-value store"
+    )

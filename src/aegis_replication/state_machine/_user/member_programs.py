@@ -1,0 +1,325 @@
+"""The programs of a group's members. A leader logs only commands that all of them can read.
+
+In a rolling update, two versions of a replicated class run at the same time. A command that one of them can't read
+would stop that replica. So each node describes in its handshakes which commands its program reads. A leader refuses a
+command that some member can't read before it is in the log, and names the member.
+
+The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
+leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
+and the other members use their own default for it.
+"""
+
+import zlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, Final, TypeAlias, Union
+from zlib import crc32
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication.errors import UNDECODABLE, InvalidCommand
+from aegis_replication.state_machine._user.api import StateMachine, hints_of
+from aegis_replication.state_machine._user.type_forms import Form, form_of, records_in, type_of
+from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine
+
+_PLAIN_BYTES_MAX: Final = 256 * 1024
+"""How large a description may be once it is unpacked. It comes from a peer, which may be at fault."""
+
+MIXED_PYTHON: Final = (
+    "a command may come to other results there, such as sums of floats, and divide the replicas; upgrade all nodes soon"
+)
+"""Why one class should not run on several minor versions of Python for long."""
+
+_encode = msgspec.msgpack.Encoder(order="deterministic").encode
+_plain = msgspec.msgpack.Decoder().decode
+_COMMAND: msgspec.msgpack.Decoder[tuple[bytes, int, int, msgspec.Raw]] = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int, msgspec.Raw]
+)
+_PARTS: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_NIL: Final = b"\xc0"
+
+IsSame: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
+"""Tells of the argument at some position whether what another program has read of it is what the caller meant."""
+
+
+class Parameter(msgspec.Struct, frozen=True, array_like=True):
+    """One parameter of a command."""
+
+    name: str
+    form: Form
+    is_required: bool
+
+
+class Command(msgspec.Struct, frozen=True, array_like=True):
+    """One command: its name, and the tag that stands for it in a message."""
+
+    name: str
+    tag: str | int
+    parameters: tuple[Parameter, ...]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of its parameters, in order."""
+        return [parameter.name for parameter in self.parameters]
+
+
+_DESCRIPTION: msgspec.msgpack.Decoder[tuple[str, list[Command]]] = msgspec.msgpack.Decoder(tuple[str, list[Command]])
+
+
+def describe_commands(machine: Machine) -> bytes:
+    """Describe the commands that `machine` reads, for handshakes; b"" if they can't be described."""
+    inner = getattr(machine, "inner", None)
+    handlers: Iterable[type] = getattr(inner, "handlers", ())
+    try:
+        commands = [_command(msgspec.inspect.type_info(kind)) for kind in handlers]
+    except (TypeError, RecursionError, AttributeError):
+        return b""
+    if not commands:
+        return b""
+    commands.sort(key=lambda command: str(command.tag))
+    return zlib.compress(_encode((getattr(inner, "kind", ""), commands)), 9)
+
+
+def state_format(machine: Machine) -> int:
+    """Return a number for the way in which `comparable_pieces` writes the state of `machine`.
+
+    Only replicas with the same number can be compared. The state of a user's class begins with the name of the class.
+    An object in it is written with all fields that its class has, and a later version of the class may have more.
+    """
+    state = getattr(getattr(machine, "inner", None), "machine", None)
+    if not isinstance(state, StateMachine):
+        return COMPARABLE_FORMAT
+    hints = hints_of(type(state), type(state).__qualname__)
+    forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in state._aegis_attributes]
+    records = sorted({_encode(record) for form in forms for record in records_in(form)})
+    return COMPARABLE_FORMAT + (crc32(b"".join([type(state).__name__.encode(), *records])) << 8)
+
+
+def minor_version(python: str) -> str:
+    """Return the minor version of a version of Python, such as "3.12" for "3.12.4"."""
+    return ".".join(python.split(".")[:2])
+
+
+def _command(info: Any) -> Command:
+    """Describe one command from what msgspec says of its type."""
+    parameters = [Parameter(field.encode_name, form_of(field.type), field.required) for field in info.fields]
+    return Command(info.cls.__name__, info.tag, tuple(parameters))
+
+
+class Program:
+    """The commands that one program reads, made from its description."""
+
+    __slots__ = ("_decoders", "commands", "kind")
+
+    def __init__(self, description: bytes) -> None:
+        """Raise ValueError for bytes that are no description."""
+        try:
+            plain = zlib.decompressobj().decompress(description, _PLAIN_BYTES_MAX)
+            self.kind, commands = _DESCRIPTION.decode(plain)
+        except (zlib.error, *UNDECODABLE) as error:
+            raise ValueError(f"not a description of commands: {error}") from None
+        self.commands = {command.tag: command for command in commands}
+        # Decoders for single parameters, by the command's tag and the parameter's position. Made when they are needed.
+        self._decoders: dict[tuple[str | int, int], msgspec.msgpack.Decoder[Any]] = {}
+
+    def find_obstacle(self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: IsSame) -> str:
+        """Say why this program can't read another program's command `asked` with these arguments; "" if it can.
+
+        `is_same(position, argument, read)` tells whether what this program has `read` of an argument is what was meant.
+        """
+        command = self.commands.get(asked.tag)
+        if command is None:
+            return f"{self.kind} has no command {asked.name}"
+        where, own, others = f"{self.kind}.{command.name}", command.names, asked.names
+        for position, (name, argument) in enumerate(zip(others, arguments, strict=False)):
+            if position >= len(own):
+                return f"{where} takes no `{name}`"
+            if own[position] != name and (own[position] in others or name in own):
+                return f"{where} has `{own[position]}` in the place of `{name}`"
+            if command.parameters[position].form != asked.parameters[position].form:
+                read = self._read(command, position, argument)
+                if read is None or not is_same(position, argument, read):
+                    return f"{where} can't take this value as `{own[position]}`"
+        missing = [each.name for each in command.parameters[len(arguments) :] if each.is_required]
+        return f"{where} needs `{missing[0]}`" if missing else ""
+
+    def _read(self, command: Command, position: int, argument: msgspec.Raw) -> bytes | None:
+        """Return what this program reads of an argument, encoded again; None if it can't read it."""
+        decoder = self._decoders.get((command.tag, position))
+        try:
+            if decoder is None:
+                decoder = msgspec.msgpack.Decoder(type_of(command.parameters[position].form))
+                self._decoders[command.tag, position] = decoder
+            return _encode(decoder.decode(argument))
+        except (*UNDECODABLE, TypeError, ValueError):  # TypeError: a type that can't be made here
+            return None
+
+
+class MemberPrograms:
+    """What the members of one group can read. A leader asks this before it logs a command."""
+
+    __slots__ = (
+        "_decode",
+        "_descriptions",
+        "_differing",
+        "_has_defaults",
+        "_member_count",
+        "_other_machines",
+        "_own",
+        "_own_program",
+        "_types",
+        "kind",
+    )
+
+    def __init__(self, machine: Machine) -> None:
+        # The kind of this node's machine: the name of a user's class, or "key-value".
+        self.kind: str = getattr(getattr(machine, "inner", None), "kind", type(machine).__name__)
+        # The description of this node's own program, and what that says; b"" and None if it can't be described.
+        self._own = describe_commands(machine)
+        handlers: Iterable[type] = getattr(getattr(machine, "inner", None), "handlers", ()) if self._own else ()
+        self._own_program = Program(self._own) if self._own else None
+        # The type of each own command, by its tag, and a decoder for all of them.
+        self._types = {msgspec.inspect.type_info(kind).tag: kind for kind in handlers}  # type: ignore[attr-defined]
+        self._decode: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*handlers, None)])
+        # Whether callers may leave out a parameter. Callers of key-value commands, whose tags are numbers, send all.
+        commands = self._own_program.commands.values() if self._own_program is not None else ()
+        optional = [each for each in commands if not all(parameter.is_required for parameter in each.parameters)]
+        self._has_defaults = any(type(command.tag) is str for command in optional)
+        # The description that each other member sent last. It holds while the member is away: it may return unchanged.
+        self._descriptions: dict[NodeId, bytes] = {}
+        # Members whose program reads other commands than this one; None if it doesn't say which.
+        self._differing: dict[NodeId, Program | None] = {}
+        # Members that were started with another machine by mistake. They can carry out nothing that is logged here.
+        self._other_machines: dict[NodeId, Program] = {}
+        self._member_count = 1
+
+    def note_program(self, node: NodeId, description: bytes) -> None:
+        """Note which commands another member's program reads, as it describes them itself."""
+        self._descriptions[node] = description
+        self._differing.pop(node, None)
+        self._other_machines.pop(node, None)
+        if description != self._own:
+            try:
+                program = Program(description) if description else None
+            except ValueError:
+                program = None
+            if program is not None and program.kind != self.kind:
+                self._other_machines[node] = program
+            else:
+                self._differing[node] = program
+
+    def set_members(self, members: Collection[NodeId]) -> None:
+        """Note who the members are, and forget nodes that are none any more."""
+        self._member_count = len(members)
+        for node in self._descriptions.keys() - set(members):
+            del self._descriptions[node]
+            self._differing.pop(node, None)
+            self._other_machines.pop(node, None)
+
+    def complete(self, command: bytes) -> bytes:
+        """Return a checked command as it goes into the log: with defaults for the parameters that all members know.
+
+        Raises InvalidCommand if some member can't read it, and says what that member's program lacks. Members that were
+        started with another machine don't matter, and stop applying, if most members are known to have this leader's
+        machine. Else the mistake may be this leader's. Then it refuses the command, which would stop the others.
+        """
+        if self._own_program is None or not (self._has_defaults or self._differing or self._other_machines):
+            return command
+        session, sequence, floor, body = _COMMAND.decode(command)
+        if bytes(body) == _NIL:
+            return command
+        alike = 1 + len(self._descriptions) - len(self._other_machines)
+        if self._other_machines and 2 * alike <= self._member_count:
+            other = min(self._other_machines)
+            raise InvalidCommand(f"{self._describe_mistake(other, 'the leader')}. Nothing was done")
+        tag, *given = _PARTS.decode(body)
+        asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
+        if len(given) == len(asked.parameters) and not self._differing:
+            return command
+        _, *completed = _PARTS.decode(msgspec.msgpack.encode(self._decode.decode(body)))
+        arguments = [*given, *completed[len(given) :]]  # given ones stay as they came, so that dicts keep their order
+        count = len(arguments)
+        for program in self._differing.values():
+            if program is None:
+                count = len(given)  # nobody knows which parameters that program has
+                continue
+            known = program.commands.get(asked.tag)
+            count = max(len(given), min(count, len(known.parameters) if known is not None else 0))
+        for node, program in self._differing.items():
+            if program and (why := program.find_obstacle(asked, arguments[:count], self._is_same(asked))):
+                raise InvalidCommand(
+                    f"{node} runs a program whose {why}: start {node} with the caller's version first, or remove it "
+                    "from the members if it is gone for good. Nothing was done"
+                )
+        return _encode((session, sequence, floor, [tag, *arguments[:count]]))
+
+    def find_own_mistake(self) -> str:
+        """Say, for operators, that most members replicate one other machine than this node; "" if they don't.
+
+        As leader this node would refuse all commands.
+        """
+        kinds = [program.kind for program in self._other_machines.values()]
+        for node, program in sorted(self._other_machines.items()):
+            if 2 * kinds.count(program.kind) > self._member_count:
+                return f"doesn't lead: {self._describe_mistake(node, 'this node')}"
+        return ""
+
+    def _describe_mistake(self, node: NodeId, leader: str) -> str:
+        """Say for operators that `node` was started with another machine than the leader."""
+        kind = self._other_machines[node].kind
+        return f"{node} replicates {kind}, and {leader} {self.kind}: start all nodes with the same state machine"
+
+    def _is_same(self, asked: Command) -> IsSame:
+        """Return the function that compares what another program has read of the arguments of `asked`. See IsSame."""
+        fields = msgspec.structs.fields(self._types[asked.tag])
+
+        def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
+            """Return whether `read` means the same as the argument at `position`."""
+            own = msgspec.msgpack.Decoder(fields[position].type)
+            meant = own.decode(argument)
+            encoded = _encode(meant)
+            # The values may differ only in fields that the other program doesn't know, and these must have defaults.
+            return read == encoded or (_is_within(_plain(read), _plain(encoded)) and bool(own.decode(read) == meant))
+
+        return is_same
+
+    def explain_unknown(self, command: bytes, leader: NodeId) -> str:
+        """Say why this node, the leader, can't read a command that another member can; "" if no member can."""
+        try:
+            tag, *arguments = _PARTS.decode(_COMMAND.decode(command)[3])
+            name = msgspec.msgpack.decode(tag)
+        except (*UNDECODABLE, ValueError):
+            return ""
+        if type(name) not in (str, int):
+            return ""
+        for node, other in sorted(self._other_machines.items()):
+            if name in other.commands:
+                return self._describe_mistake(node, f"{leader}, which leads,")
+        for program in filter(None, self._differing.values()):
+            asked = program.commands.get(name)
+            if self._own_program is None or asked is None:
+                continue
+            if not program.find_obstacle(asked, arguments, _anything) and len(arguments) <= len(asked.parameters):
+                why = self._own_program.find_obstacle(asked, arguments, _anything)
+                return (
+                    f"{leader}, which leads, runs a program whose {why}: start {leader} with the caller's version first"
+                    if why
+                    else ""
+                )
+        return ""
+
+
+def _anything(position: int, argument: msgspec.Raw, read: bytes) -> bool:
+    """Take any value that could be read for the one that was meant. An IsSame."""
+    return True
+
+
+def _is_within(found: Any, meant: Any) -> bool:
+    """Whether two decoded values are equal, type by type, apart from fields that only `meant` has."""
+    if type(found) is not type(meant):
+        return False
+    if isinstance(found, dict):
+        return all(key in meant and _is_within(value, meant[key]) for key, value in found.items())
+    if isinstance(found, list):
+        return len(found) >= len(meant) and all(map(_is_within, found, meant))
+    return bool(found == meant)

@@ -1,0 +1,265 @@
+"""The types that a user's state, arguments and results can have, and their values as bytes.
+
+msgspec encodes and decodes all values by their annotation. Types that it would encode but not give back the same (a
+bare `dict`, `Any`, a class that it doesn't know) are refused before anything is stored.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, get_args
+
+import msgspec
+from msgspec import inspect
+
+from aegis_replication.state_machine._user.containers import in_order, instead_of
+
+SIGNED_64 = range(-(2**63), 2**63)
+
+RESULT_BYTES_MAX = 8 * 1024 * 1024
+"""How many bytes of a result one packet to a client can hold."""
+
+_PLAIN = frozenset((bool, int, float, type(None)))
+
+
+class Shape(NamedTuple):
+    """What must be known of a type to store its values."""
+
+    mutable: bool = False  # whether values can be changed in place
+    has_set: bool = False  # whether values hold sets, which are sorted so that equal ones have equal bytes
+    has_text_set: bool = False  # whether values hold sets that Python orders anew in each process
+    has_other_keys: bool = False  # whether values hold dicts whose keys aren't text, which msgspec can't sort
+    has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
+    has_parts: bool = False  # whether a value can hold others that can be changed in place
+
+    def joined(self, other: "Shape") -> "Shape":
+        """Return the shape of a type that holds, or is, either of the two."""
+        return Shape(
+            self.mutable or other.mutable,
+            self.has_set or other.has_set,
+            self.has_text_set or other.has_text_set,
+            self.has_other_keys or other.has_other_keys,
+            self.has_post_init or other.has_post_init,
+            self.has_parts or other.has_parts,
+        )
+
+    def holding(self, *, mutable: bool = True, **own: bool) -> "Shape":
+        """Return the shape of a container of values with this shape."""
+        return self.joined(Shape(mutable, has_parts=self.mutable, **own))
+
+
+class Unsupported(Exception):
+    """The type can't be replicated. The text says why, and what to use instead."""
+
+
+_ATOMS = (
+    inspect.NoneType,
+    inspect.BoolType,
+    inspect.IntType,
+    inspect.FloatType,
+    inspect.StrType,
+    inspect.BytesType,
+    inspect.DateTimeType,
+    inspect.TimeType,
+    inspect.DateType,
+    inspect.TimeDeltaType,
+    inspect.UUIDType,
+    inspect.DecimalType,
+    inspect.EnumType,
+    inspect.LiteralType,
+)
+_SORTABLE = (
+    inspect.BoolType,
+    inspect.IntType,
+    inspect.FloatType,
+    inspect.StrType,
+    inspect.BytesType,
+    inspect.DateType,
+    inspect.UUIDType,
+)
+
+
+def shape_of(hint: Any) -> Shape:
+    """Return the shape of the annotation `hint`. Raises Unsupported if it can't be replicated."""
+    shape = _Walk().visit(_information(hint))
+    if shape.has_set and shape.has_other_keys:
+        raise Unsupported(
+            "holds a set and a dict whose keys aren't text: use tuple keys joined into text, or two attributes"
+        )
+    return shape
+
+
+def holds_text_set(hint: Any) -> bool:
+    """Whether values of the annotation `hint` can hold sets that Python orders anew in each process."""
+    return _Walk().visit(_information(hint)).has_text_set
+
+
+def key_and_value(hint: Any) -> tuple[Any, Any] | None:
+    """Return the types of keys and values of a plain dict[...]; None for any other type. Raises Unsupported."""
+    info = _information(hint)
+    plain = isinstance(info, inspect.DictType) and info.min_length is None and info.max_length is None
+    arguments = get_args(hint)
+    return (arguments[0], arguments[1]) if plain and len(arguments) == 2 else None
+
+
+def _information(hint: Any) -> inspect.Type:
+    """Return what msgspec says of an annotation. Raises Unsupported if it can't decode it."""
+    try:
+        return inspect.type_info(hint)
+    except TypeError as error:  # for instance of an ambiguous union
+        raise Unsupported(f"can't be decoded: {error}") from None
+
+
+class _Walk:
+    """Finds the shape of a type from the shapes of the types that it holds."""
+
+    def __init__(self) -> None:
+        # The classes around the type that is being visited.
+        self._inside: list[type] = []
+
+    def visit(self, info: inspect.Type) -> Shape:
+        """Return the shape of one type. Raises Unsupported."""
+        match info:
+            case inspect.Metadata(type=inner):
+                return self.visit(inner)
+            case inspect.AnyType():
+                raise Unsupported("is not typed all through: write what it holds, such as dict[str, int] or list[str]")
+            case _ if isinstance(info, _ATOMS):
+                return Shape()
+            case inspect.ByteArrayType():
+                return Shape(mutable=True)
+            case inspect.UnionType(types=types):
+                return self._all(types)
+            case inspect.TupleType(item_types=types):
+                return self._all(types).holding(mutable=False)
+            case inspect.VarTupleType(item_type=item):
+                return self.visit(item).holding(mutable=False)
+            case inspect.ListType(item_type=item):
+                return self.visit(item).holding()
+            case inspect.SetType(item_type=item) | inspect.FrozenSetType(item_type=item):
+                _require_sortable(item)
+                is_text = _is_text(item)
+                return Shape(mutable=isinstance(info, inspect.SetType), has_set=True, has_text_set=is_text)
+            case inspect.DictType(key_type=key, value_type=value):
+                other_keys = not isinstance(key, inspect.StrType)
+                return self._all((key, value)).holding(has_other_keys=other_keys)
+            case inspect.StructType(cls=cls, fields=fields):
+                return self._fields(cls, fields, cls.__struct_config__.frozen)
+            case inspect.DataclassType(cls=cls, fields=fields):
+                return self._fields(cls, fields, cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+            case inspect.NamedTupleType(cls=cls, fields=fields):
+                return self._fields(cls, fields, True)
+            case inspect.TypedDictType(cls=cls, fields=fields):
+                return self._fields(cls, fields, False)
+        name = getattr(getattr(info, "cls", None), "__qualname__", type(info).__name__)
+        instead = instead_of(name, "use a dataclass, a msgspec.Struct or a builtin type")
+        raise Unsupported(f"uses {name}, which has no encoding: {instead}")
+
+    def _all(self, infos: tuple[inspect.Type, ...]) -> Shape:
+        """Return the shape of a type that can hold values of all these types."""
+        shape = Shape()
+        for info in infos:
+            shape = shape.joined(self.visit(info))
+        return shape
+
+    def _fields(self, cls: type, fields: tuple[inspect.Field, ...], frozen: bool) -> Shape:
+        """Return the shape of a class with these fields."""
+        if cls in self._inside:  # values could nest so deeply that only some nodes can decode them
+            raise Unsupported(f"uses {cls.__qualname__}, which contains itself: keep such values in a dict by id")
+        self._inside.append(cls)
+        shape = self._all(tuple(field.type for field in fields)).holding(
+            mutable=not frozen, has_post_init=hasattr(cls, "__post_init__")
+        )
+        self._inside.pop()
+        return shape
+
+
+def _require_sortable(item: inspect.Type) -> None:
+    """Raise Unsupported unless elements of a set can be sorted: the set's own order differs between processes."""
+    match item:
+        case inspect.TupleType(item_types=types):
+            for each in types:
+                _require_sortable(each)
+        case inspect.VarTupleType(item_type=each):
+            _require_sortable(each)
+        case _ if not isinstance(item, _SORTABLE):
+            raise Unsupported(
+                f"has a set of {type(item).__name__.removesuffix('Type')}, which can't be sorted: "
+                "use a set of one of int, str, bytes, float, date, UUID or tuples of these"
+            )
+
+
+def _is_text(item: inspect.Type) -> bool:
+    """Whether Python hashes such elements differently in each process."""
+    match item:
+        case inspect.TupleType(item_types=types):
+            return any(map(_is_text, types))
+        case inspect.VarTupleType(item_type=each):
+            return _is_text(each)
+    return isinstance(item, (inspect.StrType, inspect.BytesType, inspect.DateType))
+
+
+class Codec:
+    """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
+
+    __slots__ = ("_decode", "_encode", "_exact", "shape")
+
+    def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
+        """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
+        self.shape = shape_of(hint)
+        order: Any = "deterministic" if self.shape.has_set or beside_set else None
+        self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order=order).encode
+        self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
+        # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
+        self._exact: Any = hint if hint in (int, str, bytes, bool, float) else None
+
+    def encode(self, value: Any) -> bytes:
+        """Return a value as bytes. Equal values give equal bytes.
+
+        For that, sets are sorted. If the type has any, dicts beside them are sorted by their keys too. Other dicts keep
+        their order.
+        """
+        try:
+            return self._encode(value)
+        except (msgspec.MsgspecError, OverflowError, ValueError, TypeError) as error:
+            raise TypeError(str(error)) from None
+
+    def decode(self, data: bytes) -> Any:
+        """Return the value that `encode` wrote."""
+        try:
+            return self._decode(data)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise TypeError(str(error)) from None
+
+    def restored(self, data: bytes) -> Any:
+        """Return the value that `encode` wrote, for use in a state: its sets have the same order on all replicas."""
+        return self.in_order(self.decode(data))
+
+    def in_order(self, value: Any) -> Any:
+        """Return `value` with the same order on all replicas for its sets, as `restored` does."""
+        return in_order(value) if self.shape.has_text_set else value
+
+    def settled(self, value: Any) -> Any:
+        """Return `value` as it would come back from a snapshot. It shares nothing that can change with `value`."""
+        exact = self._exact
+        plain = type(value) is exact and (exact is not int or value in SIGNED_64) and value == value
+        if plain and (exact is not str or value.isascii()):  # other text may hold half a surrogate pair
+            return value
+        return self.loaded(self.encode(value))
+
+    def loaded(self, data: bytes) -> Any:
+        """Return the same as `restored`. Raises TypeError if each decoding would change the value."""
+        value = self.restored(data)
+        if self.shape.has_post_init:
+            encoded = self.encode(value)
+            if self.encode(self.decode(encoded)) != encoded:
+                raise TypeError("__post_init__ runs whenever a value is loaded, and changes this one each time")
+        return value
+
+    def answer(self, value: Any) -> Any:
+        """Return `value` as a result: checked and copied, with sorted lists for sets, whose bytes are always equal."""
+        if type(value) in _PLAIN or (type(value) in (str, bytes) and len(value) <= RESULT_BYTES_MAX // 8):
+            return self.settled(value)  # too short to exceed the limit
+        encoded = self.encode(value)
+        if len(encoded) > RESULT_BYTES_MAX:  # else the command would be applied, and its client never get the result
+            raise TypeError(f"{len(encoded):,} bytes, {RESULT_BYTES_MAX:,} are the most: answer in parts")
+        settled = self.decode(encoded)
+        return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled

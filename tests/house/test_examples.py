@@ -1,0 +1,35 @@
+"""Do the examples about clients and ports run, and do they fit a page?"""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import steady_time
+
+ROOT = Path(__file__).parents[2]
+LAST = {
+    "kv.py": "tour/report = a hundred",
+    "replicated_class.py": "refused: ValueError: 1 of teapot short",
+    "raft_node.py": "the next leader knows it: b'value' in a later term: True",
+    "embedded.py": "starts so far: 2",
+    "sync_client.py": "jobs: 100",
+    "bank.py": "sum of all accounts: 1000",
+    "offline_cart.py": "merged, the laptop: ['tea', 'eggs', 'bread', 'honey']",
+    "levels.py": "one node's answer, perhaps old: hello again",
+    "secure_cluster.py": "after the renewal alice counts: 2",
+    "sharded_orders.py": "each order is there once: True",
+    "watch_the_cluster.py": "still degraded",
+}
+
+
+@pytest.mark.parametrize("name", LAST)
+def test_example_runs_and_fits_a_page(name: str) -> None:
+    path = ROOT / "examples" / name
+
+    ended = subprocess.run([sys.executable, steady_time.__file__, path], capture_output=True, text=True, check=False)
+
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stdout.splitlines()[-1] == LAST[name]
+    assert len(path.read_text("utf-8").splitlines()) <= 60

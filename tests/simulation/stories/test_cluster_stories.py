@@ -1,0 +1,264 @@
+"""A cluster's life in a few lines: what happens to it, and what a client then sees. Each step is checked."""
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.errors import CommandFailed, LimitExceeded, OutcomeUnknown, Unavailable
+from aegis_replication.simulation import Cluster, DiskSpeed
+
+SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
+
+
+def test_an_acknowledged_write_survives_the_crash_of_its_leader() -> None:
+    cluster = Cluster(3, seed=1)
+    cluster.put("k", "1")
+
+    cluster.crash(cluster.leader(), losing="unsynced")
+
+    assert cluster.get("k") == b"1"
+
+
+def test_an_acknowledged_write_survives_a_power_cut_of_everybody() -> None:
+    cluster = Cluster(3, seed=2)
+    cluster.put("k", "1")
+
+    for node in cluster.nodes:
+        cluster.crash(node, losing="unsynced")
+    cluster.recover()
+
+    assert cluster.get("k") == b"1"
+
+
+def test_a_leader_in_a_minority_answers_no_read() -> None:
+    """Raft §8: what it holds may be old."""
+    cluster = Cluster(3, seed=3)
+    cluster.put("k", "old")
+    lonely = cluster.leader()
+    cluster.isolate(lonely)
+    others = [node for node in cluster.nodes if node != lonely]
+
+    with pytest.raises(Unavailable):
+        cluster.get("k", at=lonely, within_ms=2_000)
+    cluster.put("k", "new")
+    cluster.heal()
+
+    assert cluster.get("k") == b"new"
+    assert cluster.leader() in others
+
+
+def test_a_leader_that_wakes_up_serves_nothing_stale() -> None:
+    cluster = Cluster(3, seed=4)
+    cluster.put("k", "old")
+    sleeper = cluster.leader()
+    cluster.pause(sleeper)
+    cluster.put("k", "new")
+
+    cluster.resume(sleeper)
+    try:
+        seen = cluster.get("k", at=sleeper, within_ms=1_000)
+    except Unavailable:
+        seen = None
+
+    assert seen in (None, b"new")
+    assert cluster.get("k") == b"new"
+
+
+def test_a_majority_that_is_gone_stops_writes_and_loses_none() -> None:
+    cluster = Cluster(3, seed=5)
+    cluster.put("k", "1")
+    for node in cluster.nodes[1:]:
+        cluster.crash(node, losing="some")
+
+    with pytest.raises(OutcomeUnknown):
+        cluster.put("k", "2")
+    cluster.recover()
+
+    assert cluster.get("k") in (b"1", b"2")
+
+
+def test_a_node_far_behind_gets_a_snapshot() -> None:
+    """Raft §7."""
+    cluster = Cluster(3, seed=6, config=SMALL_SNAPSHOTS)
+    cluster.leader()
+    cluster.stop("b")
+    for number in range(30):
+        cluster.put(f"k{number}", str(number))
+
+    cluster.start("b")
+    cluster.recover()
+
+    assert cluster.hosts["b"].replica(1).raft.log.base.index > 20
+    assert cluster.get("k3") == b"3"
+
+
+def test_the_long_tail_of_a_lonely_leader_gives_way_to_a_snapshot() -> None:
+    """Raft §7: nothing of a log that contradicts a snapshot is kept, not even where it is longer."""
+    cluster = Cluster(3, seed=7, config=SMALL_SNAPSHOTS, limits=ReplicaLimits(frame_commands=1))
+    lonely = cluster.leader()
+    cluster.send("session", "open", at=lonely)
+    cluster.run(50)
+    cluster.isolate(lonely)
+    cluster.pause(lonely)
+    for number in range(25):
+        cluster.send("lost", str(number), at=lonely)
+    cluster.run(20)
+    cluster.resume(lonely)  # all of it at once, each command in an entry of its own
+    for number in range(15):
+        cluster.put("k", str(number))
+    tail = cluster.hosts[lonely].replica(1).raft.log.last_index
+
+    cluster.heal()
+    cluster.recover()
+
+    assert tail > 20
+    assert cluster.get("lost") is None
+    assert cluster.get("k") == b"14"
+
+
+def test_a_failed_flush_ends_the_node_and_nothing_else() -> None:
+    cluster = Cluster(3, seed=8)
+    unlucky = cluster.leader()
+    cluster.put("k", "1")
+
+    cluster.hosts[unlucky].disk.failing = True
+    cluster.put("k", "2")
+
+    assert cluster.hosts[unlucky].state == "down"
+    assert cluster.get("k") == b"2"
+
+
+def test_a_disk_that_hangs_costs_the_leadership() -> None:
+    cluster = Cluster(3, seed=9, flush_aside=True)
+    slow = cluster.leader()
+    cluster.put("k", "1")
+
+    cluster.hosts[slow].disk.speed = DiskSpeed(5_000.0)
+    cluster.put("k", "2")
+
+    assert cluster.leader() != slow
+
+
+def test_damage_is_refused_and_nothing_is_changed() -> None:
+    cluster = Cluster(3, seed=10)
+    for number in range(10):
+        cluster.put("k", str(number))
+    disk = cluster.hosts["a"].disk
+    place = disk.old_places("disk/data/log")[-4]
+
+    cluster.stop("a")
+    for at in range(place.offset, place.offset + place.length, 3):  # else its neighbours tell what it was
+        disk.flip(place.path, at)
+    cluster.start("a")
+    refused, why = cluster.hosts["a"].state, str(cluster.hosts["a"].damage)
+    disk.put_back()
+    cluster.recover()
+
+    assert refused == "refused"
+    assert place.path in why
+    assert cluster.get("k") == b"9"
+
+
+def test_a_node_that_hears_nobody_unseats_nobody() -> None:
+    """Thesis §9.6, §4.2.3: neither its return nor its waiting costs the others their leader."""
+    cluster = Cluster(3, seed=11)
+    cluster.put("k", "1")
+    leader, elections = cluster.leader(), cluster.watch.elections
+    deaf = next(node for node in cluster.nodes if node != leader)
+
+    for other in cluster.nodes:
+        if other != deaf:
+            cluster.cut(other, deaf)
+    cluster.run(5_000)
+    cluster.heal()
+    cluster.run(1_000)
+
+    assert cluster.leader() == leader
+    assert cluster.watch.elections == elections
+
+
+def test_a_leader_that_everybody_reaches_stays_although_others_do_not_reach_each_other() -> None:
+    cluster = Cluster(5, seed=12)
+    leader = cluster.leader()
+    cluster.put("k", "1")
+    elections = cluster.watch.elections
+    others = [node for node in cluster.nodes if node != leader]
+
+    cluster.partition(*([node] for node in others))
+    cluster.run(5_000)
+    cluster.put("k", "2")
+
+    assert cluster.leader() == leader
+    assert cluster.watch.elections == elections
+
+
+def test_a_partial_partition_leaves_a_steady_leader() -> None:
+    """The shape that cost Cloudflare's API six hours in 2020: 1, 2 and 3 see each other, 4 sees only 2, 5 only 3."""
+    cluster = Cluster(["1", "2", "3", "4", "5"], seed=13)
+    cluster.put("k", "1")
+    linked = {frozenset(pair) for pair in (("1", "2"), ("2", "3"), ("1", "3"), ("4", "2"), ("5", "3"))}
+    for source in cluster.nodes:
+        for target in cluster.nodes:
+            if source != target and frozenset((source, target)) not in linked:
+                cluster.cut(source, target)
+
+    cluster.run(3_000)
+    terms = max(host.replica(1).raft.term for host in cluster.hosts.values())
+    cluster.run(10_000)
+    cluster.put("k", "2")
+
+    assert max(host.replica(1).raft.term for host in cluster.hosts.values()) <= terms + 2
+
+
+def test_two_halves_of_an_even_cluster_do_nothing() -> None:
+    cluster = Cluster(4, seed=14)
+    cluster.put("k", "1")
+
+    cluster.partition(["a", "b"], ["c", "d"])
+    cluster.run(1_000)
+    with pytest.raises(OutcomeUnknown):
+        cluster.put("k", "2")
+    cluster.heal()
+    cluster.recover()
+
+    assert cluster.get("k") in (b"1", b"2")
+
+
+def test_a_machine_of_your_own_lives_through_it_too() -> None:
+    class Inventory(aegis.StateMachine):
+        stock: dict[str, int]
+
+        def __init__(self) -> None:
+            self.stock = {}
+
+        @aegis.command
+        def receive(self, sku: str, count: int) -> int:
+            self.stock[sku] = self.stock.get(sku, 0) + count
+            return self.stock[sku]
+
+        @aegis.command
+        def reserve(self, sku: str, count: int) -> int:
+            if self.stock.get(sku, 0) < count:
+                raise ValueError(f"not {count} of {sku}")
+            self.stock[sku] -= count
+            return self.stock[sku]
+
+    cluster = Cluster(3, seed=15, machine=Inventory)
+    cluster.call(Inventory.receive, "teapot", 5)
+
+    cluster.crash(cluster.leader(), losing="unsynced")
+
+    assert cluster.call(Inventory.reserve, "teapot", 2) == 3
+    with pytest.raises(CommandFailed, match="not 4 of teapot"):
+        cluster.call(Inventory.reserve, "teapot", 4)
+
+
+def test_a_value_that_no_entry_of_the_small_log_can_hold_is_refused_at_once() -> None:
+    cluster = Cluster(3, seed=5)
+
+    with pytest.raises(LimitExceeded, match=r"Put \(segment_bytes=1,048,576\) has 1,100,010 bytes"):
+        cluster.put("k", bytes(1_100_000))
+    cluster.put("k", bytes(1_000_000))
+
+    assert cluster.get("k") == bytes(1_000_000)

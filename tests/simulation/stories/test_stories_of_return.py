@@ -1,0 +1,87 @@
+"""Who comes back after others went on without it: is it known for what it is, and does it get what it lacks?
+
+Each story was played by somebody who looked for trouble, and lost a write or stopped a cluster then.
+"""
+
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation.cluster import GROUP
+
+
+def raft(cluster: Cluster, node: str) -> Raft:
+    return cluster.hosts[node].replica(GROUP).raft
+
+
+def add(cluster: Cluster, node: str) -> None:
+    """As operators do, who don't know its directory; then time for it to become a voter."""
+    assert cluster.administer(AddLearner(node, cluster.hosts[node].introduction.peer_address, promote=True))
+    cluster.run(3_000.0)
+
+
+def test_a_node_that_was_removed_and_added_again_is_known_by_its_directory() -> None:
+    """Nobody had shaken hands anew, and when its disk was lost later, the empty one was taken for the voter it was."""
+    cluster = Cluster(3, seed=2, config=RaftConfig())
+    cluster.put("k", "old")
+    assert cluster.administer(Transfer("a"))
+    cluster.run(1_000.0)
+
+    assert cluster.administer(Remove("c"))
+    cluster.run(1_000.0)
+    add(cluster, "c")
+
+    assert raft(cluster, "a").configuration.incarnations["c"] == cluster.hosts["c"].incarnation
+    cluster.wipe("c")
+    assert "has forgotten its votes" in cluster.hosts["b"].judge_peer(cluster.hosts["c"])
+
+
+def test_a_leader_that_was_removed_and_added_again_is_followed_by_who_was_away() -> None:
+    """It applied the removal, and dropped every later word of the one that would have told it of the return."""
+    cluster = Cluster(3, seed=1, config=RaftConfig())
+    cluster.put("k", "1")
+    assert cluster.administer(Transfer("b"))
+    cluster.run(500.0)
+    cluster.crash("c", losing="nothing")
+    cluster.add_node("d")
+    add(cluster, "d")
+    assert cluster.administer(Remove("a"))
+    for number in range(60):
+        cluster.put(f"k{number}", "x" * 50_000)  # several appends
+    add(cluster, "a")
+    assert cluster.administer(Remove("d"))
+    cluster.retire("d")
+    assert cluster.administer(Transfer("a"))
+
+    cluster.recover()
+    cluster.crash("b", losing="nothing")
+
+    cluster.put("k", "2")
+    assert raft(cluster, "c").leader == "a"
+
+
+def test_an_older_copy_gets_what_it_lacks_though_nobody_reads() -> None:
+    """Rounds tell an old refusal from a loss, and there were none without reads."""
+    cluster = Cluster(3, seed=3)
+    cluster.put("k", "1")
+    cluster.run(500.0)
+    node, third = [name for name in cluster.nodes if name != cluster.leader()]
+    cluster.stop(node)
+    copy = cluster.hosts[node].disk.copy()
+    cluster.start(node)
+    remember = cluster.watch.copied(node)
+    for number in range(30):
+        cluster.put(f"k{number}", "1")
+
+    cluster.crash(node, losing="nothing")
+    remember()
+    cluster.faults["older_copy"] += 1
+    cluster.hosts[node].renew(copy, cluster.hosts[node].incarnation)
+    cluster.start(node)
+    for number in range(5):
+        cluster.put(f"w{number}", "1")
+    cluster.run(1_000.0)
+    cluster.crash(third)
+
+    cluster.put("x", "1")

@@ -1,0 +1,1 @@
+"""Fakes, virtual clocks and other helpers that tests share."""

@@ -1,0 +1,30 @@
+"""A fixture that runs real nodes in virtual time. It applies to every test of a module that imports it."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tests.support.virtual_time import VirtualLoop
+
+
+@pytest.fixture(autouse=True)
+def _nodes_in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give nodes the event loop's clock, and do the work of their threads on the loop."""
+
+    def now_seconds() -> float:
+        loop = asyncio.get_running_loop()
+        loop.now += 1e-6  # so that a deadline passes which rounding has put just behind its timer
+        return loop.now
+
+    async def work_here(work: Callable[..., Any], *arguments: Any) -> Any:
+        return work(*arguments)
+
+    for name, module in [*sys.modules.items()]:
+        if name.startswith(("aegis_replication._server.node.", "aegis_replication._base.clock")) and hasattr(
+            module, "now_seconds"
+        ):
+            monkeypatch.setattr(module, "now_seconds", now_seconds)
+    monkeypatch.setattr(VirtualLoop, "run_in_executor", lambda loop, _, *call: loop.create_task(work_here(*call)))

@@ -1,0 +1,166 @@
+"""`aegis cert` makes a working set, and unusable files and settings get one clear error."""
+
+import ssl
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from aegis_replication import ConfigError, Tls, load_config
+from aegis_replication.cli import exit_codes
+from aegis_replication.transport.tls import Certified, Credentials, read_certified
+from tests.support.certificate_sets import Certificates, external
+
+
+@pytest.fixture
+def certs(tmp_path, monkeypatch) -> Certificates:
+    monkeypatch.chdir(tmp_path)
+    made = Certificates(Path("certs"))
+    for role, name in (("node", "n1"), ("node", "n2"), ("client", "alice")):
+        made.good(role, name)
+    return made
+
+
+def test_three_commands_make_a_set_for_its_owner_alone_and_renewal_keeps_hosts(aegis, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    for words in ("init", "node n1 db.2 --hosts db.example", "client alice", "node n1 --renew"):
+        ran = aegis("cert", *words.split(), "-o", "json")
+        assert ran.code == exit_codes.OK, ran.err
+
+    assert Credentials(Tls("certs/db.2.crt"), "db.2").current().expiries
+    assert [path.stat().st_mode & 0o777 for path in Path("certs").iterdir()] == [0o600] * 8
+    assert "db.example" in str(x509.load_pem_x509_certificate(Path(ran.json[0]["cert"]).read_bytes()).extensions)
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("init", "holds an authority already"),
+        ("node", "no name"),
+        ("node n3 n1", "--renew"),
+        ("node n3 --dir elsewhere", "aegis cert init"),
+        ("node n3 --days 0", "give 1 to"),
+        ("node n3 --hosts a:7480", "without a port"),
+        ("client ../x", "use 1 to 64"),
+        ("client CA --renew", "not 'ca'"),
+        ("client n1 --renew", "not the certificate of client n1"),
+    ],
+)
+def test_a_refused_command_writes_nothing(aegis, certs, words, said):
+    before = {path: path.read_bytes() for path in Path().rglob("*.*")}
+
+    ran = aegis("cert", *words.split())
+
+    assert (ran.code, said in ran.err) == (exit_codes.USAGE, True), ran.err
+    assert {path: path.read_bytes() for path in Path().rglob("*.*")} == before
+
+
+@pytest.mark.parametrize(
+    ("make", "said"),
+    [
+        (lambda certs: Tls("certs/n9.crt"), "n9.crt: cannot be read"),
+        (lambda certs: Tls("certs"), "no PEM file with a certificate"),
+        (lambda certs: Tls("certs/n1.key"), "no PEM file with a certificate"),
+        (lambda certs: Tls("certs/n1.crt", "certs/n2.key"), "is not the key of"),
+        (lambda certs: Tls("certs/n1.crt", Path("certs/n1.key").read_text()), "not its content"),
+        (lambda certs: Tls("certs/n1.crt", mode="on"), "'prefer' or 'require'"),
+        (lambda certs: Tls("certs/n2.crt"), "that of node n2, not of 'n1'"),
+        (lambda certs: Tls("certs/alice.crt"), "no valid certificate of a node"),
+        (lambda certs: Path("certs/n1.key").chmod(0o644) or Tls("certs/n1.crt"), "chmod 600.*0440.*fsGroup"),
+        (lambda certs: Tls(external(Path("certs/x.crt"), "CN=n 1,OU=aegis-node", certs.ca)), "'n 1' is invalid"),
+        (
+            lambda certs: certs.ca.write_bytes(ssl.PEM_cert_to_DER_cert(certs.ca.read_text())) and Tls("certs/n1.crt"),
+            "DER",
+        ),
+        (lambda certs: certs.expired("node", "n1"), "has expired"),
+        (lambda certs: certs.foreign("node", "n1"), "under the authority"),
+        (lambda certs: certs.none(), "a node needs one"),
+        (lambda certs: True, "give aegis.Tls"),
+    ],
+)
+def test_unusable_credentials_are_named_and_no_key_is_shown(certs, make, said):
+    with pytest.raises(ConfigError, match=said) as raised:
+        Credentials(make(certs), "n1")
+
+    assert Path("certs/n1.key").read_text().splitlines()[2] not in str(raised.value)
+
+
+def test_half_an_exchange_leaves_the_former_certificate_in_use(certs, caplog):
+    credentials = Credentials(Tls("certs/n1.crt"), "n1")
+    former = credentials.current()
+
+    Path("certs/n2.key").replace("certs/n1.key")
+    assert credentials.current() is credentials.current() is former
+    assert "is not the key of" in credentials.failure
+    renewed = certs.authority.issue("node", "n1", days=9, renew=True)
+
+    assert credentials.current().expiries["node"] == renewed.expires.timestamp()
+    assert not credentials.failure
+    assert caplog.text.count("keeps its former certificates") == 1
+
+
+def test_an_ambiguous_subject_names_nobody():
+    name, unit = [("commonName", "n1")], [("organizationalUnitName", "aegis-node")]
+    both = [name, unit, [("organizationalUnitName", "aegis-client")]]
+
+    assert read_certified([unit, name]) == Certified("n1", "node")
+    assert not any(map(read_certified, ([name], [unit], [name, name, unit], both, [unit, [("commonName", "n1\0x")]])))
+
+
+def test_only_required_tls_leaves_loopback_without_insecure():
+    flags = {"node.listen": "0.0.0.0:7480", "node.tls_cert": "certs/n1.crt"}
+
+    assert not load_config(flags=flags, environment={}).notes()
+    for mode in ("prefer", "off"):
+        with pytest.raises(ConfigError, match="--insecure"):
+            load_config(flags={**flags, "node.tls": mode}, environment={})
+    with pytest.raises(ConfigError, match="tls_cert is missing"):
+        load_config(flags={"node.tls": "require"}, environment={})
+
+
+def test_the_expiry_of_the_authority_includes_intermediates(tmp_path):
+    middle = external(tmp_path / "middle.crt", "CN=middle", external(tmp_path / "ca.crt", "CN=root"), until=2150)
+
+    loaded = Credentials(Tls(external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", middle)), "n1").current()
+
+    assert loaded.expiries["authority"] == datetime(2150, 1, 1, tzinfo=UTC).timestamp() < loaded.expiries["node"]
+
+
+@pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"12345")]])
+def test_an_intermediate_with_any_key_identifier_issues_valid_certificates(tmp_path, extensions):
+    external(tmp_path / "ca.crt", "CN=middle", external(tmp_path / "root.crt", "CN=root"), extensions=extensions)
+
+    assert Credentials(Certificates(tmp_path).good("node", "n1"), "n1").current().expiries
+
+
+@pytest.mark.parametrize(("role", "allowed"), [("node", x509.OID_CLIENT_AUTH), ("client", x509.OID_SERVER_AUTH)])
+def test_a_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowed):
+    external(tmp_path / "ca.crt", "CN=root", extensions=[x509.ExtendedKeyUsage([allowed])])
+
+    with pytest.raises(ConfigError, match=f"can't issue a valid {role} certificate .*purpose"):
+        Certificates(tmp_path).good(role, "n1")
+
+    assert {path.stem for path in tmp_path.iterdir()} == {"ca"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_pem_files_load_as_editors_save_and_concatenate_them(certs, encoding):
+    expected = Credentials(Tls("certs/n1.crt"), "n1").current().expiries
+    for path in (external(Path("other.crt"), "CN=other"), *Path("certs").iterdir()):
+        path.write_bytes(path.read_text().strip().replace("\n", " \r\n\r\n  ").encode(encoding))
+    certs.ca.write_bytes(Path("other.crt").read_bytes() + certs.ca.read_bytes())
+
+    assert Credentials(Tls("certs/n1.crt"), "n1").current().expiries == expected
+    assert Certificates(Path("certs")).good("client", "bob").cert.exists()
+
+
+def test_a_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, monkeypatch):
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    certs.ca.write_text(certs.ca.read_text(), "utf-16")
+
+    with pytest.raises(ConfigError, match="encoded as UTF-16"):
+        Credentials(certs.none())

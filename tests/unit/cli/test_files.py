@@ -1,0 +1,129 @@
+"""The files that commands read and write: links, pipes, modes, names and sizes."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from aegis_replication._tools.verify.history import History
+from aegis_replication.cli import exit_codes
+from aegis_replication.storage.output_file import atomic_output
+from tests.support.free_ports import NOBODY
+
+WRITERS = ["export", "backup", "crdt export"]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before = os.umask(0)
+    yield
+    os.umask(before)
+
+
+@pytest.mark.parametrize("command", WRITERS)
+def test_output_goes_through_a_link_and_is_private(aegis, served, command):
+    served.put("k", "v")
+    target = Path("volume/file")
+    target.parent.mkdir()
+    target.touch()
+    Path("latest").symlink_to(target)
+
+    ran = aegis(*command.split(), "latest", "--force")
+
+    assert ran.code == exit_codes.OK, ran.err
+    assert Path("latest").is_symlink()
+    assert target.read_bytes()
+    assert target.stat().st_mode & 0o777 == 0o600
+    assert os.listdir("volume") == ["file"]
+
+
+def test_a_history_goes_through_a_dangling_link():
+    Path("latest").symlink_to("file")
+
+    History().save(Path("latest"))
+
+    assert Path("file").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(f"{each} --force --endpoints {NOBODY}" for each in WRITERS),
+        "verify --history",
+        "snapshot inspect",
+        "snapshot dump",
+        "restore --data r1 --name r1 --cluster new",
+    ],
+    ids=lambda command: command.partition(" --")[0],
+)
+def test_a_fifo_is_refused_where_a_regular_file_is_needed(aegis, command):
+    os.mkfifo("fifo")
+
+    ran = aegis(*command.split(), "fifo")
+
+    assert ran.code != exit_codes.OK
+    assert "fifo is a pipe" in ran.err
+    assert Path("fifo").is_fifo()
+
+
+def test_an_open_descriptor_is_not_replaced(aegis):
+    with Path("log").open("ab") as log:
+        ran = aegis("export", f"/dev/fd/{log.fileno()}", "--force", "--endpoints", NOBODY)
+
+    assert "name a regular file" in ran.err
+
+
+def test_a_failed_write_leaves_only_the_old_file():
+    Path("file").write_text("old")
+
+    with pytest.raises(KeyboardInterrupt), atomic_output("file"):
+        raise KeyboardInterrupt
+
+    assert [path.read_text() for path in Path().iterdir()] == ["old"]
+
+
+@pytest.mark.parametrize(("name", "said"), [("x.TSV", "not TSV"), ("x.jsonl.gz", "| gzip >"), ("x.xlsx", "not XLSX")])
+def test_export_refuses_the_name_of_another_format(aegis, name, said):
+    ran = aegis("export", name, "--endpoints", NOBODY)
+
+    assert (ran.code, os.listdir()) == (exit_codes.USAGE, [])
+    assert said in ran.err
+
+
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+def test_backup_reports_its_true_size_and_a_misleading_name(aegis, served):
+    for _ in range(5):
+        served.put("k", "v" * 10_000)
+
+    ran = aegis("backup", "b.gz", "-o", "json")
+
+    size = Path("b.gz").stat().st_size
+    assert ran.json["size_bytes"] == size
+    assert f"bytes: {size:,} in" in ran.err
+    assert "not a .gz file" in ran.err
+
+
+@pytest.mark.parametrize("command", ["kv put k", "kv cas k --absent"])
+def test_reading_a_value_stops_at_the_limit(aegis, monkeypatch, command):
+    with Path("huge").open("w+") as huge:
+        huge.truncate(64 << 20)
+        monkeypatch.setattr(sys, "stdin", huge)
+
+        runs = [aegis(*command.split(), "--file", name, "--endpoints", NOBODY) for name in ("huge", "-")]
+
+        assert [(ran.code, "limit" in ran.err) for ran in runs] == [(exit_codes.USAGE, True)] * 2
+        assert huge.buffer.raw.tell() == (8 << 20) + 1
+
+
+def test_a_huge_configuration_is_refused(aegis):
+    Path("huge").write_text(("#" * 9999 + "\n") * 500)
+
+    assert "over the limit" in aegis("config", "check", "huge").err
+
+
+def test_closed_standard_input_is_named(aegis, monkeypatch):
+    monkeypatch.setattr(sys, "stdin", None)
+
+    assert "standard input is closed" in aegis("import", "-", "--as", "csv", "--endpoints", NOBODY).err

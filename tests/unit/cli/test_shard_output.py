@@ -1,0 +1,71 @@
+"""What the command line says of shards, for overviews and statuses that are made up."""
+
+from msgspec.structs import replace
+
+from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
+from aegis_replication._server.observability.rows import node_row
+from aegis_replication.cli.shard_output import print_map, steps_of
+from aegis_replication.cli.shard_status import shard_figures, shard_troubles
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.planning import Move
+
+VOTERS = ("n1", "n2", "n3")
+SHARD = ShardRow(2, VOTERS, VOTERS, "n1", 10, 2000)
+NODES = tuple(NodeRow(f"n{number}", "up", True, 0.0, "", "", 1, 0, 0, 0) for number in range(1, 21))
+WELL = ShardOverview(1, Sharding(), (SHARD,), NODES[:5], (), (), (), 0.0, 0, 0, ())
+
+
+def status(node: str, leader: str | None, **others: object) -> dict:
+    """Return the status of a node that holds shard 2."""
+    role = "leader" if node == leader else "follower"
+    replica = {"role": role, "term": 1, "leader": leader, "voters": VOTERS, "last_index": 9, "applied_index": 9}
+    return {"node": node, "address": "", "groups": {"2": replica | others}}
+
+
+def test_the_map_shows_a_move_and_a_missing_copy(capsys):
+    shard = replace(SHARD, voters=("n4", "n2", "n3"), copies=("n1", "n2"))
+    move = MoveRow(2, ("n1",), ("n4",), "n1 is leaving", 500, 2000)
+
+    print_map(replace(WELL, shards=(shard,), moving=(move,), remaining_s=180.0), "table")
+
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "2 L- o ! + . 10 2.0 kB" in printed
+    assert "2 replica n1 n4 2.0 kB n1 is leaving 25 %" in printed
+    assert "1 move under way, 0 planned, about 3 min left" in printed
+
+
+def test_the_map_of_many_nodes_lists_the_holders(capsys):
+    print_map(replace(WELL, nodes=NODES), "table")
+
+    assert "n1 L, n2 o, n3 o  " in capsys.readouterr().out
+
+
+def test_each_planned_step_starts_from_the_one_before():
+    planned = (Move(2, ("n4", "n2", "n3"), ""), Move(2, ("n2", "n4", "n3"), ""))
+
+    steps = steps_of(replace(WELL, planned=planned))
+
+    assert [(step.what, *step.sources, *step.targets) for step in steps] == [
+        ("replica", "n1", "n4"),
+        ("leader", "n4", "n2"),
+    ]
+
+
+def test_a_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
+    unled = replace(WELL, shards=(replace(SHARD, leader=None),))
+
+    assert not list(shard_troubles([status("n1", "n1")], unled))
+    assert not list(shard_troubles([status("n1", None)], WELL))
+    assert "no node leads shard 2" in next(shard_troubles([status("n1", None)], unled))
+    assert "no node leads shard 2" in next(shard_troubles([status("n1", None)], None))
+
+
+def test_a_replica_that_is_cut_off_is_named_and_lags():
+    nodes = [status("n1", "n1"), status("n2", None, last_index=4, applied_index=4)]
+
+    assert "n2 follows no leader in shard 2" in next(shard_troubles(nodes, WELL))
+    assert [row["shard_lag_entries"] for row in shard_figures(nodes, WELL)] == [0, 5]
+
+
+def test_damage_of_a_replica_names_its_shard():
+    assert node_row(status("n1", "n1", repair="entry 7 is damaged"))["repair"] == "shard 2: entry 7 is damaged"

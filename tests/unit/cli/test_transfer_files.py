@@ -1,0 +1,311 @@
+"""Are the lines of an import read as they were meant, is a bad one named, and does an export come back?"""
+
+import asyncio
+import gzip
+import io
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_replication.cli import exit_codes
+from aegis_replication.cli.target import Target
+from aegis_replication.cli.transfer import BadLine, read_lines
+from aegis_replication.errors import LimitExceeded
+
+
+def lines_of(text: bytes, form: str, from_line: int = 1, **options) -> list[tuple[int, bytes, bytes]]:
+    lines = read_lines(io.BytesIO(text), "data", form, from_line, **options)
+    return [(line.number, line.key, line.value) for line in lines]
+
+
+def pairs_of(text: bytes, form: str, **options) -> list[tuple[str, str]]:
+    return [(key.decode(), value.decode()) for _, key, value in lines_of(text, form, **options)]
+
+
+class Keys(dict):
+    """The keys and values of a cluster, as far as import and export use them."""
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        pass
+
+    async def put(self, key: bytes, value: bytes) -> None:
+        if len(value) > 100:
+            raise LimitExceeded("the value", len(value), 100)
+        self[key] = value
+
+    async def count(self, **_) -> int:
+        return len(self)
+
+    async def scan(self, **_):
+        for key in sorted(self):
+            yield SimpleNamespace(key=key, value=self[key])
+
+
+@pytest.fixture
+def keys(monkeypatch) -> Keys:
+    kept = Keys()
+    monkeypatch.setattr(Target, "connect", lambda target: kept)
+    return kept
+
+
+def test_json_lines_give_text_and_bytes():
+    text = (
+        b'{"key": "a", "value": "1", "version": 7}\n\n'
+        b'{"key_base64": "/w==", "value_base64": ""}\n'
+        b'{"key":"\\u00e9","value":"x"}'
+    )
+
+    assert lines_of(text, "jsonl") == [(1, b"a", b"1"), (3, b"\xff", b""), (4, "é".encode(), b"x")]
+
+
+def test_csv_gives_columns_by_name_and_the_line_where_each_record_begins():
+    text = b'\xef\xbb\xbfvalue,key,note\r\n1,a,x\r\n"two\nlines",b,\r\n3,c,\r\n'
+
+    assert lines_of(text, "csv") == [(2, b"a", b"1"), (3, b"b", b"two\nlines"), (5, b"c", b"3")]
+
+
+def test_csv_takes_bytes_as_base64():
+    assert lines_of(b"key,value_base64\na,/w==\n", "csv") == [(2, b"a", b"\xff")]
+
+
+def test_reading_goes_on_from_a_line():
+    assert lines_of(b'{"key":"a","value":"1"}\n{"key":"b","value":"2"}\n', "jsonl", 2) == [(2, b"b", b"2")]
+
+
+@pytest.mark.parametrize(
+    ("form", "text", "said"),
+    [
+        ("jsonl", b'{"key":"a","value":"1"}\n{"key":', "data:2: not JSON"),
+        ("jsonl", b'{"key":"a","value":"1"}\n[1]', "data:2: not an object"),
+        ("jsonl", b'{"value":"1"}', "data:1: key is missing"),
+        ("jsonl", b'{"key":"a"}', "data:1: value is missing"),
+        ("jsonl", b'{"key":"a","value":5}', "data:1: value is not text"),
+        ("jsonl", b'{"key":"a","value_base64":"*"}', "data:1: value_base64 is not base64"),
+        ("jsonl", b'{"key":"\xff","value":"1"}', "data:1: not JSON"),
+        ("csv", b"", "data: empty"),
+        ("csv", b"name,value\na,1\n", "data:1: no column key"),
+        ("csv", b"key,value\na,1\nb\n", "data:3: 1 fields where the first line names 2"),
+        ("csv", b'key,value\na,"1\n', "data:2: not CSV"),
+        ("csv", b"key,value\na,\xff\n", "not UTF-8"),
+    ],
+)
+def test_a_bad_line_is_named(form, text, said):
+    with pytest.raises(BadLine, match=said.replace("(", r"\(")):
+        lines_of(text, form)
+
+
+# --- as people, spreadsheets and Windows save them -------------------------------------------------------------------
+
+PEOPLE = [("user/1", "Zoë; 7"), ("user/2", " as it is\t"), ("user/3", 'a "b", c'), ("user/4", "")]
+CSV = 'key,value\nuser/1,Zoë; 7\nuser/2, as it is\t\nuser/3,"a ""b"", c"\nuser/4,\n'
+SEMICOLONS = 'key;value\nuser/1;"Zoë; 7"\nuser/2; as it is\t\nuser/3;"a ""b"", c"\nuser/4;\n'
+TABS = 'key\tvalue\nuser/1\tZoë; 7\nuser/2\t" as it is\t"\nuser/3\t"a ""b"", c"\nuser/4\t\n'
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        CSV.encode(),
+        SEMICOLONS.encode(),
+        TABS.encode(),
+        TABS.replace("\t", "|").replace("it is|", "it is\t").encode(),
+        CSV.replace("key,value", "KEY,Value").encode(),
+        CSV.replace("key,value", " Key , value ").encode(),
+        CSV.replace("\n", ",,\n").encode(),
+        CSV.replace("value\n", "value,,\n").encode(),
+        CSV.replace("user/2", ",\n , \n \n\nuser/2").encode(),
+        ("All people\n\n" + CSV).encode(),
+        (SEMICOLONS.replace("key", "Users of 2024;\n;\nkey")).encode(),
+        ("sep=;\r\n" + SEMICOLONS.replace("\n", "\r\n")).encode("utf-8-sig"),
+        CSV.replace("\n", "\r").encode(),
+        CSV.encode("utf-8-sig"),
+        TABS.encode("utf-16"),
+        b"\xfe\xff" + TABS.encode("utf-16-be"),
+        TABS.encode("utf-16-le"),
+        CSV.encode("utf-32"),
+    ],
+)
+def test_a_table_is_read_alike_however_it_was_saved(text):
+    assert pairs_of(text, "csv") == PEOPLE
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_json_lines_are_read_in_the_encoding_that_the_file_shows(encoding):
+    text = '{"key": "a", "value": " Zoë "}\r\n{"Key": "b", "VALUE": "2"}\r\n'
+
+    assert pairs_of(text.encode(encoding), "jsonl") == [("a", " Zoë "), ("b", "2")]
+
+
+def test_a_file_that_comes_in_pieces_is_read_as_a_whole(monkeypatch):
+    monkeypatch.setattr("aegis_replication._base.decoding._CHUNK_BYTES", 3)
+
+    assert pairs_of(CSV.replace("\n", "\r\n").encode("utf-16"), "csv") == PEOPLE
+    assert [number for number, _, _ in lines_of(CSV.replace("\n", "\r\n").encode(), "csv")] == [2, 3, 4, 5]
+
+
+def test_an_encoding_that_files_do_not_show_is_asked_for_and_taken():
+    text = CSV.encode("cp1252")
+
+    with pytest.raises(BadLine, match=r"data:2: .*byte 0xeb after 'user/1,Zo' is not UTF-8: .* --encoding cp1252"):
+        pairs_of(text, "csv")
+    with pytest.raises(BadLine, match="encoding 'latin-x' is not known"):
+        pairs_of(text, "csv", encoding="latin-x")
+    assert pairs_of(text, "csv", encoding="cp1252") == PEOPLE
+
+
+def test_an_encoding_that_the_file_does_not_have_is_named():
+    with pytest.raises(BadLine, match="data:1: not CSV in UTF-16"):
+        pairs_of(b"key,value\na,1\n", "csv", encoding="utf-16")
+
+
+def test_of_files_that_were_put_together_each_names_the_columns():
+    told: list[str] = []
+    at = CSV.index("user/2")
+    pieces = [CSV[:at], "key,value\n" + CSV[at:]]
+
+    assert pairs_of("".join(pieces).encode(), "csv", tell=told.append) == PEOPLE
+    assert pairs_of(b"".join(piece.encode("utf-8-sig") for piece in pieces), "csv", tell=told.append) == PEOPLE
+    assert [line.partition(";")[0] for line in told] == [
+        "aegis: data:3: not imported: the names of the columns again"
+    ] * 2
+
+    lines = ['{"key": "a", "value": "1"}\n', '{"key": "b", "value": "2"}\n']
+    assert pairs_of(b"".join(line.encode("utf-8-sig") for line in lines), "jsonl") == [("a", "1"), ("b", "2")]
+
+
+def test_a_blank_between_a_comma_and_a_quotation_mark_is_no_part_of_the_value():
+    assert pairs_of(b'"key", "value"\n"a", "x, y"\n"b", " z"\n', "csv") == [("a", "x, y"), ("b", " z")]
+
+
+def test_of_two_columns_for_one_thing_the_filled_one_counts():
+    text = b"key,value,value_base64\na,1,\nb,,/w==\nc,,\n"
+
+    assert lines_of(text, "csv") == [(2, b"a", b"1"), (3, b"b", b"\xff"), (4, b"c", b"")]
+    with pytest.raises(BadLine, match="data:2: both value and value_base64"):
+        lines_of(b"key,value,value_base64\na,1,/w==\n", "csv")
+
+
+def test_what_is_left_out_is_told():
+    told: list[str] = []
+
+    lines_of(b"People;;\nkey;value;age\na;1;2\n", "csv", tell=told.append)
+    lines_of(b'{"key":"a","value":"1","age":2}\n{"key":"b","value":"1","age":2}\n', "jsonl", tell=told.append)
+    lines_of(b"key, value\na, 1\nb, 2\n", "csv", tell=told.append)
+    lines_of(b'"key", "value"\n"a", "1"\n', "csv", tell=told.append)
+
+    assert [line.split(";")[0] for line in told] == [
+        "aegis: data:1: not imported: 'People",
+        "aegis: data:2: not imported: 'age'",
+        "aegis: data:1: not imported: 'age'",
+        "aegis: data:2: blanks around ' 1' are kept, unlike those around the columns' names",
+        "aegis: data:1: blanks after a ',' are left out, as before the quotation marks here",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("form", "text", "said"),
+    [
+        ("csv", b"key,value\na,1\n,2\n", "data:3: no key beside the value '2'"),
+        ("csv", b"key,Key,KEY\n", "data:1: no column value"),
+        ("csv", b"Key,KEY,value\n", "data:1: 'Key' and 'KEY' both name the key"),
+        ("csv", b"a,1\nkey,value\n", "data:1: several fields above line 2, which names the columns"),
+        ("csv", b"title\nkey,value\na,b,c\n", "data:3: 3 fields where line 2 names 2: put quotation marks"),
+        ("csv", b'key,value\na,1\nb,"2\nc,3\n', "data:3: not CSV"),
+        ("jsonl", b'[{"key":"a"},\n', "data:1: not JSON .*is it a JSON array"),
+        ("jsonl", b'{"key":"a","value":"1","value_base64":"/w=="}', "data:1: both value and value_base64"),
+        ("jsonl", b'{"key":"a","value":null}', "data:1: value is missing or null"),
+        ("jsonl", b'[{"key":"a","value":"1"}]', "data:1: not an object .*is it a JSON array"),
+        ("jsonl", b'{\n"key":"a",\n"value":"1"\n}', "data:1: not JSON .*write one object a line"),
+        ("jsonl", b"key,value\na,1\n", "data:1: not JSON .*if this is CSV, say so with --as csv"),
+        ("csv", b'{"key":"a","value":"1"}', "data:1: not CSV: if this is JSON lines, say so with --as jsonl"),
+        ("csv", b"\x1f\x8b\x08\0\0", "data: no CSV, but packed by gzip: unpack it first"),
+        ("jsonl", b"PK\x03\x04\x14\0", "data: no JSON, but a spreadsheet or a zip archive: save the sheet as CSV"),
+    ],
+)
+def test_a_line_that_could_mean_two_things_is_named(form, text, said):
+    with pytest.raises(BadLine, match=said):
+        lines_of(text, form)
+
+
+# --- into a cluster and out of it ------------------------------------------------------------------------------------
+
+
+def test_an_error_before_the_first_key_says_the_line_and_nothing_of_going_on(aegis, keys, tmp_path):
+    file = tmp_path / "people.csv"
+    file.write_text("name,age\nZoë,7\n", encoding="utf-8")
+
+    ran = aegis("import", str(file))
+
+    assert ran.code == exit_codes.ERROR
+    assert f"{file}:1: no column key" in ran.err
+    assert "--from-line" not in ran.err
+
+
+def test_a_file_that_cannot_be_opened_is_told_before_its_form_is_asked_for(aegis, tmp_path):
+    assert "No such file or directory" in aegis("import", str(tmp_path / "people")).err
+    assert "Is a directory" in aegis("import", str(tmp_path)).err
+
+
+def test_a_packed_file_is_told_by_its_name(aegis, tmp_path):
+    file = tmp_path / "people.csv.gz"
+    file.write_bytes(gzip.compress(CSV.encode()))
+
+    assert "no CSV, but packed by gzip: unpack it first" in aegis("import", str(file)).err
+
+
+@pytest.mark.parametrize(
+    ("bad", "said"), [(",4", ":5: no key beside"), ("d," + "x" * 101, ": line 5: the value has 101")]
+)
+def test_an_import_puts_all_before_a_bad_line_and_goes_on_from_it(aegis, keys, tmp_path, bad, said):
+    file = tmp_path / "people.csv"
+    file.write_text(f"key,value\na,1\nb,2\n\n{bad}\ne,5\n")
+
+    ran = aegis("import", str(file), "--in-flight", "2")
+    put_before = dict(keys)
+    file.write_text("key,value\na,1\nb,2\n\nd,4\ne,5\n")
+    line = ran.err.partition("--from-line ")[2].split()[0]
+    again = aegis("import", str(file), "--from-line", line)
+
+    assert ran.code == exit_codes.ERROR
+    assert f"{file}{said}" in ran.err
+    assert put_before.items() >= {b"a": b"1", b"b": b"2"}.items()
+    assert again.code == exit_codes.OK
+    assert keys == {b"a": b"1", b"b": b"2", b"d": b"4", b"e": b"5"}
+
+
+def test_of_lines_with_one_key_the_last_counts_however_long_the_others_take(aegis, keys, monkeypatch, tmp_path):
+    async def put(key: bytes, value: bytes) -> None:
+        for _ in range(int(value)):
+            await asyncio.sleep(0)
+        keys[key] = value
+
+    monkeypatch.setattr(keys, "put", put)
+    file = tmp_path / "updates.csv"
+    file.write_text("key,value\na,30\nb,20\na,9\nb,8\na,0\n")
+
+    assert aegis("import", str(file)).code == exit_codes.OK
+    assert keys == {b"a": b"0", b"b": b"8"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_an_export_comes_back_whole_also_when_windows_saved_it(aegis, keys, tmp_path, encoding):
+    file = tmp_path / "all.jsonl"
+    before = {b"": b"empty key", b"a": "Zoë ".encode(), b"\xff\x00": b"\xfe", b"c": b"\r\n", b"d": b""}
+    keys.update(before)
+
+    assert aegis("export", str(file)).code == exit_codes.OK
+    file.write_bytes(file.read_text(encoding="utf-8").encode(encoding))
+    keys.clear()
+
+    assert aegis("import", str(file)).code == exit_codes.OK
+    assert keys == before
+
+
+def test_an_export_is_no_csv(aegis, tmp_path):
+    ran = aegis("export", str(tmp_path / "all.csv"))
+
+    assert ran.code == 2
+    assert "JSON lines are written, not CSV: name it .jsonl" in ran.err

@@ -1,0 +1,316 @@
+"""The real client of objects, against simulated nodes in virtual time."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from aegis_replication import crdt, errors
+from aegis_replication._core.objects.methods import CHANGES
+from aegis_replication._core.objects.requests import WINDOW, Wait
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication.crdt import ORMap, ORSet, PNCounter, Text
+from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from tests.fuzz.object_samples import CALLS
+from tests.support.object_lab import Lab, story
+
+
+@story()
+async def test_every_type_but_the_bounded_counter_does_what_it_does_alone(lab, db):
+    assert {*CALLS} == {*crdt.KINDS} & {*crdt.__all__} - {"BoundedCounter"}
+    for name, calls in CALLS.items():
+        kind = getattr(crdt, name)
+        alone = kind("alone")
+        assert {call[0] for call in calls} == {*CHANGES[name]}
+
+        for method, *args in calls:
+            getattr(alone, method)(*args)
+            await getattr(db.crdt(name, kind), method)(*args)
+
+        assert await db.crdt(name, kind, node="c").value() == alone.value(), name
+        assert await db.crdt(name, kind, node="c").digest() == await db.crdt(name, kind).digest(), name
+
+
+@story()
+async def test_objects_nest_in_maps_and_changes_take_read_contexts(lab, db):
+    users = db.crdt("users", ORMap)
+    note = users.at(("ann", 1), ORMap).at("note", Text)
+    await note.append("world")
+    await users.at("tags", ORSet).add("new")
+    read = await note.read()
+
+    await note.insert(0, "hello ")
+    await note.delete(0, context=read.context)
+
+    assert await users.value() == {("ann", 1): {"note": "hello orld"}, "tags": {"new"}}
+    assert (await users.get("tags", ORSet), await users.at("absent", ORSet).length()) == ({"new"}, 0)
+
+
+@story()
+async def test_digests_are_equal_exactly_for_equal_copies(lab, db):
+    async def digests():
+        async with lab.client() as other:
+            return {await db.crdt(*SET, node="a").digest(), await other.crdt(*SET, node="b").digest()}
+
+    lab.isolate("a")
+    for node in "ab":
+        lab.do(node, SET, "add", node)
+    lab.heal()
+    lab.converge()
+    assert len(await digests()) == 1
+
+    lab.isolate("a")
+    lab.do("a", SET, "remove", "b")
+
+    assert len(await digests()) == 2
+
+
+@story()
+async def test_counts_beyond_64_bits_are_read_and_end_no_node(lab, db):
+    bag = db.crdt("bag", crdt.Bag)
+
+    for _ in range(3):
+        await bag.add("a", 2**63 - 1)
+
+    assert await bag.value() == {"a": 3 * (2**63 - 1)}
+    assert await bag.length() == 3 * (2**63 - 1)
+    with pytest.raises(errors.InvalidCommand):
+        await bag.elements()
+
+
+async def unanswered(lab, call):
+    """Return the task of a call that its node has carried out, and whose answer was lost."""
+    lab.drops = lambda source, target, packet: target.startswith("#")
+    task = asyncio.ensure_future(call)
+    await asyncio.sleep(0.1)
+    lab.drops = lambda *_: False
+    return task
+
+
+@story()
+async def test_an_update_that_is_sent_again_counts_once(lab, db):
+    counter = db.crdt(*COUNTER)
+    await counter.increment()
+
+    await (await unanswered(lab, counter.increment()))
+    task = await unanswered(lab, counter.increment())
+    lab.hang_up("a")
+    await task
+
+    assert await counter.value() == 3
+
+
+@story()
+async def test_an_update_whose_node_dies_is_unknown_and_goes_nowhere_else(lab, db):
+    counter = db.crdt(*COUNTER)
+    for node, end in (("a", lab.crash), ("b", lab.restart)):
+        await counter.increment()
+        task = await unanswered(lab, counter.increment())
+
+        end(node)
+
+        with pytest.raises(errors.OutcomeUnknown):
+            await task
+    assert await counter.value() == 4
+
+
+@story(sessions=1, queued_bytes=100_000)
+async def test_more_updates_than_a_session_or_a_node_holds_all_count(lab, db):
+    counter = db.crdt(*COUNTER)
+    await counter.increment()
+    lab.do("a", COUNTER, "increment")  # its session drives out the first
+
+    await asyncio.gather(*(counter.increment() for _ in range(WINDOW + 50)))
+
+    assert await counter.value() == WINDOW + 52
+
+
+@story()
+async def test_a_client_that_changes_its_node_sees_what_it_saw_or_is_told(lab, db):
+    lab.isolate("a")
+    await db.crdt(*SET).add("written")
+    lab.do("a", COUNTER, "increment")
+    assert await db.crdt(*COUNTER).value() == 1
+
+    lab.crash("a")
+    for call in (db.crdt(*SET).value, db.crdt(*SET).clear, db.crdt(*COUNTER).value):
+        with pytest.raises(errors.NodeBehind):
+            await call(timeout=0.5)
+    await db.crdt(*COUNTER).increment()
+    lab.heal()
+    lab.start("a")
+
+    assert await db.crdt(*SET, node="b").value() == {"written"}
+    assert await db.crdt(*COUNTER, node="b").value() == 2
+
+
+@story()
+async def test_a_quorum_read_shows_a_quorum_write_and_all_names_who_is_missing(lab, db):
+    lab.isolate("c")
+    await db.crdt(*COUNTER).increment(consistency="quorum")
+    with pytest.raises(errors.NotEverywhere, match="the change stands") as written:
+        await db.crdt(*COUNTER).increment(consistency="all", timeout=1.5)
+    async with lab.client() as other:
+        far = other.crdt(*COUNTER, node="c", consistency="quorum")
+        with pytest.raises(errors.NotEverywhere, match="level 'one'") as read:
+            await far.value(timeout=0.3)
+        assert await far.value(consistency="one") == 0
+
+        lab.crash("a")
+        lab.heal()
+
+        assert await far.value() == 2
+    assert (written.value.missing, read.value.missing) == (("c",), ("a", "b"))
+
+
+@story()
+async def test_changes_outlast_quiet_times_and_their_node(lab, db):
+    values = db.crdt(*COUNTER).changes(timeout=1.0)
+    assert await anext(values) == 0
+    waiting = asyncio.ensure_future(anext(values))
+
+    await asyncio.sleep(12)
+    lab.crash("a")
+    await asyncio.sleep(1)
+    lab.do("c", COUNTER, "increment", 5)
+
+    assert await asyncio.wait_for(waiting, 0.1) == 5
+    await values.aclose()
+
+
+@story(objects=2)
+async def test_bad_input_gets_a_typed_error_and_changes_nothing(lab, db):
+    counter, cart = db.crdt("visits", PNCounter), db.crdt("cart", ORSet)
+    await counter.increment()
+    await cart.add("tea")
+    before = dict(lab.objects("a").store.seen)
+
+    for error, call in (
+        (errors.WrongObjectType, lambda: db.crdt("visits", ORSet).add(1)),
+        (errors.WrongObjectType, db.crdt("cart", PNCounter).value),
+        (errors.InvalidCommand, lambda: db.crdt("x", crdt.BoundedCounter)),
+        (errors.InvalidCommand, lambda: db.crdt("x", dict)),
+        (errors.InvalidCommand, lambda: cart.merge(ORSet())),
+        (errors.InvalidCommand, lambda: cart.at("x", ORSet)),
+        (errors.InvalidArgument, lambda: db.crdt("", ORSet)),
+        (errors.InvalidArgument, lambda: counter.increment(-1)),
+        (errors.InvalidArgument, lambda: counter.increment(2**70)),
+        (errors.InvalidArgument, lambda: counter.increment(2**63 - 1)),
+        (errors.InvalidArgument, lambda: counter.increment(1, 2)),
+        (errors.InvalidArgument, lambda: cart.update(["good", 1.5])),
+        (errors.InvalidArgument, lambda: cart.add(object())),
+        (errors.InvalidArgument, lambda: cart.remove("tea", context=5)),
+        (errors.LevelNotSupported, lambda: cart.value(consistency="linearizable")),
+        (errors.LimitExceeded, lambda: cart.add("x" * 300_000)),
+        (errors.LimitExceeded, db.crdt("third", PNCounter).increment),
+    ):
+        with pytest.raises(error):
+            await call()
+
+    assert lab.converge() == before
+    assert await db.crdts() == [("cart", "ORSet"), ("visits", "PNCounter")]
+
+
+@story(object_bytes=1_000)
+async def test_an_object_that_is_too_large_takes_only_removals(lab, db):
+    cart = db.crdt(*SET)
+    await cart.update(["a" * 600, "b" * 600])
+
+    with pytest.raises(errors.LimitExceeded, match="takes only removals"):
+        await cart.add("refused")
+    await cart.remove("a" * 600)
+    await cart.add("taken")
+
+    assert await cart.value() == {"b" * 600, "taken"}
+
+
+@story()
+async def test_a_client_leaves_nodes_with_an_older_program_or_a_full_disk(lab, db):
+    lab.downgrade("a")
+    lab.hosts["b"].queue_answer(RoomChanged(0, "its disk is full"))
+    for node, error in (("a", errors.IncompatibleVersion), ("b", errors.DiskFull)):
+        with pytest.raises(error):
+            await db.crdt(*COUNTER, node=node).increment(timeout=0.3)
+
+    await db.crdt(*COUNTER).increment()
+    await asyncio.sleep(2)
+    assert lab.values(COUNTER) == [0, 0, 1]
+    lab.hosts["b"].queue_answer(RoomChanged(None))
+
+    assert await db.crdt(*COUNTER, node="b").value() == 1
+
+
+@story(nodes=1)
+async def test_objects_are_listed_page_by_page(lab, db):
+    names = [f"n{number:03}" for number in range(510)]
+
+    await asyncio.gather(*(db.crdt(name, PNCounter).increment() for name in names))
+
+    assert [name for name, _ in await db.crdts()] == names
+    assert await db.crdts("n50", limit=1) == [("n500", "PNCounter")]
+
+
+def test_waits_are_bounded():
+    lab, wait = Lab(1, waits=1), Wait(*SET, "changed", "one", {}, 1_000)
+
+    lab.request("a", wait, lambda *_: None, 10.0)
+
+    assert lab.answer_to("a", wait)[0] == wire.OVERLOADED
+    lab.run(2_000)
+    assert lab.answer_to("a", wait)[0] == wire.OK
+
+
+def test_a_node_that_is_no_member_takes_no_update():
+    lab = Lab(1)
+
+    lab.add_node("b")
+
+    assert lab.do("b", COUNTER, "increment") == wire.DROPPED
+
+
+@story(nodes=1)
+async def test_properties_are_read_by_calls(lab, db):
+    users = db.crdt("users", ORMap)
+    name = users.at("ann", crdt.LWWRegister)
+
+    await name.set("Ann", 7)
+
+    assert (await name.is_set(), await name.timestamp(), await users.kinds("ann")) == (True, 7, [crdt.LWWRegister])
+    assert await db.crdt("title", crdt.MVRegister).has_conflict() is False
+
+
+@story(nodes=1)
+async def test_a_map_keeps_nothing_of_objects_that_were_emptied(lab, db):
+    tags = db.crdt("users", ORMap).at("ann", ORMap).at("tags", ORSet)
+
+    await tags.add("new")
+    await tags.remove("new")
+
+    assert not lab.replica("a", ("users", "ORMap")).has_field("ann", ORMap)
+
+
+@story(nodes=2)
+async def test_no_call_orders_a_merged_text_in_one_step(lab, db):
+    notes = db.crdt("notes", ORMap, node="b")
+    here, there = notes.at("n", Text), db.crdt("notes", ORMap, node="a").at("n", Text)
+    await there.append("x" * 200)
+    context = (await here.read()).context
+
+    with patch("aegis_replication.crdt.sequence.deque", side_effect=AssertionError("all steps at once")):
+        for call in (notes.value, here.length, lambda: notes.get("n", Text), lambda: here.delete(0, context=context)):
+            await there.append("y")
+            await call()
+
+    assert await here.value() == "x" * 199 + "yyyy"
+
+
+@story(nodes=1)
+async def test_a_read_whose_answer_always_takes_long_gets_it(lab, db):
+    def delay(source, target, packet):
+        lab.clock.after(2_000.0, lab._deliver, source, target, packet)
+        return True
+
+    lab.drops = delay
+
+    assert await db.crdt(*COUNTER).value(timeout=20.0) == 0

@@ -1,0 +1,135 @@
+"""Consistency levels: which node a read asks, which must show a write, and the error if some don't."""
+
+import asyncio
+
+import pytest
+
+from aegis_replication._client.client import Client
+from aegis_replication._client.rpc.levels import Voters
+from aegis_replication._client.rpc.local_ports import LocalDialer
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import MemberList, MemberRow
+from aegis_replication._server.local import LocalCluster
+from aegis_replication.errors import AegisError, LevelNotSupported, NotEverywhere
+from tests.support.fake_nodes import FakeCluster
+from tests.support.virtual_time import run
+
+
+def client_of(cluster: LocalCluster, name: str) -> Client:
+    """A client that knows one node alone."""
+    return Client(LocalDialer(cluster._local_ports), (name,))
+
+
+async def test_after_a_write_of_level_all_every_voter_shows_it(aegis_cluster: LocalCluster) -> None:
+    await aegis_cluster.client().put("k", "v", consistency="all")
+
+    for name in aegis_cluster.nodes:
+        async with client_of(aegis_cluster, name) as db:
+            found = await db.get("k", consistency="one")
+            assert found is not None, name
+            assert found.value == b"v"
+
+
+async def test_quorum_has_a_second_name_for_reads_and_writes(aegis_cluster: LocalCluster) -> None:
+    db = aegis_cluster.client()
+
+    await db.put("k", "v", consistency="linearizable")
+    found = await db.get("k", consistency="linearizable")
+
+    assert found is not None
+    with pytest.raises(LevelNotSupported, match="'quorum' and 'all'"):
+        await db.put("k", "v", consistency="one")
+
+
+async def test_a_write_that_is_not_everywhere_stands(aegis_cluster: LocalCluster) -> None:
+    db = aegis_cluster.client()
+    await db.put("k", "old")
+    gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
+    await aegis_cluster.kill(gone)
+
+    with pytest.raises(NotEverywhere, match="done by a majority") as caught:
+        await db.put("k", "new", consistency="all", timeout=1.0)
+    found = await db.get("k")
+
+    assert caught.value.missing == (gone,)
+    assert found is not None
+    assert found.value == b"new"
+
+
+async def test_a_read_that_is_not_everywhere_says_how_to_read_all_the_same(aegis_cluster: LocalCluster) -> None:
+    db = aegis_cluster.client()
+    await db.put("k", "v")
+    gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
+    await aegis_cluster.kill(gone)
+
+    with pytest.raises(NotEverywhere) as caught:
+        await db.get("k", consistency="all", timeout=1.0)
+
+    assert caught.value.missing == (gone,)
+    assert str(caught.value).startswith(f"get b'k': not every voter shows the answer yet: {gone} (no answer")
+    assert str(caught.value).endswith("read with the level 'quorum' instead")
+
+
+async def test_one_answers_without_a_majority_and_quorum_does_not(aegis_cluster: LocalCluster) -> None:
+    await aegis_cluster.client().put("k", "v", consistency="all")
+    left, *gone = aegis_cluster.nodes
+    for name in gone:
+        await aegis_cluster.kill(name)
+
+    async with client_of(aegis_cluster, left) as db:
+        found = await db.get("k", consistency="one")
+
+        assert found is not None
+        assert found.value == b"v"
+        with pytest.raises(AegisError):
+            await db.get("k", consistency="quorum", timeout=0.5)
+
+
+@pytest.mark.parametrize(("level", "kind"), [("one", wire.READ), ("quorum", wire.QUERY), (None, wire.QUERY)])
+def test_a_read_that_names_no_level_has_the_one_of_the_cluster(level: str | None, kind: int) -> None:
+    async def main() -> None:
+        cluster = FakeCluster()
+        cluster.consistency_level = level
+        async with cluster.client() as db:
+            await db.get("k")
+            await db.get("k", consistency="quorum")
+
+        assert [request.kind for _, request in cluster.requests] == [kind, wire.QUERY]
+
+    run(main())
+
+
+class Replicas:
+    """Stands for the client's way to single nodes: notes who is asked."""
+
+    def __init__(self) -> None:
+        self.asked: list[str] = []
+
+    async def read(self, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: tuple[str, str]) -> bytes:
+        self.asked.append(at[1])
+        return b""
+
+
+def member(node: str, role: str) -> MemberRow:
+    return MemberRow(node, role, False, 9, 0, True, 1.0, None, 1, f"{node}:7481", f"{node}:7480", "")
+
+
+async def test_all_means_every_voter_once() -> None:
+    rows = (member("n1", "voter"), member("n2", "leaving"), member("n3", "learner"), member("n4", "joining"))
+
+    async def members(*, timeout: float) -> MemberList:
+        return MemberList(1, "n1", 1, 5, True, "", rows)
+
+    replicas = Replicas()
+    await Voters(members, replicas.read).wait_shown(
+        "put b'k'", b"", asyncio.get_running_loop().time() + 1.0, is_read=False
+    )
+
+    assert replicas.asked == ["n1:7480", "n2:7480"], "learners count for nothing; both halves of a change count"
+
+
+async def test_the_mutant_that_waits_for_learners_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aegis_replication._client.rpc.levels._VOTING_ROLES", ("voter", "leaving", "learner"))
+
+    with pytest.raises(AssertionError, match="learners count for nothing"):
+        await test_all_means_every_voter_once()

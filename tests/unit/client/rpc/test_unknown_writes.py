@@ -1,0 +1,106 @@
+"""A write of unknown outcome can be settled, and no session is opened twice."""
+
+import copy
+
+import pytest
+
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import OutcomeUnknown
+from aegis_replication.state_machine.commands import BatchResult, KeyValue, Swap
+from tests.support.fake_nodes import FakeCluster
+from tests.support.virtual_time import run
+
+WRITES = {
+    "increment": (lambda db: db.increment("k"), (True, 2)),
+    "take": (lambda db: db.take("k"), (True, KeyValue(b"k", b"1", 1))),
+    "delete of nothing": (lambda db: db.delete("absent"), (True, 0)),
+    "failed cas": (lambda db: db.cas("k", "2", expect="0"), (False, Swap(False, 1))),
+    "batch of conditions": (lambda db: db.batch().require("k", expect="1").commit(), (True, BatchResult(True))),
+}
+
+
+async def unanswered(cluster, db, write, *, arrives=True):
+    """Return the error and the request of a write after which the cluster is silent."""
+    await db.put("k", "1")
+    cluster.before = lambda connection, request: None
+    known = len(cluster.requests)
+    with pytest.raises(OutcomeUnknown) as raised:
+        await write(db)
+    request = cluster.requests[known][1]
+    if arrives:
+        cluster.apply(request)
+    return raised.value, request
+
+
+def heal(cluster):
+    cluster.before = lambda connection, request: ...
+    cluster.nodes["a"].drop()
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+@pytest.mark.parametrize("name", WRITES)
+def test_settling_tells_for_good_what_became_of_a_write(name, arrives):
+    async def main():
+        cluster, (write, outcome) = FakeCluster(), WRITES[name]
+        async with cluster.client(timeout=1.0) as db:
+            error, request = await unanswered(cluster, db, write, arrives=arrives)
+            with pytest.raises(OutcomeUnknown, match="not answered yet"):
+                await error.settle(timeout=1.0)
+            heal(cluster)
+            await db.put("later", "write")
+
+            settled, state = await error.settle(), await db.get("k")
+            cluster.apply(request)
+
+            assert settled == (outcome if arrives else (False, None))
+            assert await db.get("k") == state
+
+    run(main())
+
+
+def test_settling_guesses_nothing_without_session_or_client():
+    async def main():
+        cluster = FakeCluster()
+        async with cluster.client(timeout=1.0) as db:
+            error, _ = await unanswered(cluster, db, WRITES["increment"][0])
+            cluster.machine._sessions.clear()
+            heal(cluster)
+
+            with pytest.raises(OutcomeUnknown, match="forgotten"):
+                await error.settle()
+            with pytest.raises(OutcomeUnknown, match="can't be settled"):
+                await copy.copy(error).settle()
+
+    run(main())
+
+
+def test_a_blocking_caller_settles_without_await():
+    async def settler(timeout):
+        return timeout
+
+    async def write():
+        raise OutcomeUnknown("put", "timed out", settler)
+
+    thread = LoopThread("test")
+    thread.start()
+    with pytest.raises(OutcomeUnknown) as raised:
+        thread.call(write())
+
+    assert raised.value.settle(timeout=3.0) == 3.0
+    thread.stop()
+
+
+def test_an_opening_that_comes_late_revives_nothing():
+    async def main():
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: heal(cluster)
+        async with cluster.client() as db:
+            await db.increment("k")
+        cluster.machine._sessions.clear()
+
+        cluster.apply(cluster.requests[0][1])
+
+        assert cluster.apply(cluster.requests[-1][1])[0] == wire.SESSION_EXPIRED
+
+    run(main())

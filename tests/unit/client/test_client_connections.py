@@ -1,0 +1,99 @@
+"""Clients of real nodes: replaced and restored clusters, load balancers, and closing from another event loop."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import sync
+from aegis_replication._base.loop_thread import background
+from aegis_replication._client.rpc.local_ports import LocalDialer
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import Refused, Unavailable
+from tests.support.free_ports import addresses
+
+
+@pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), ("grpc", "grpc")])
+async def test_a_client_connected_before_bootstrap_refuses_a_new_cluster(transport: Any, scheme: str) -> None:
+    if transport == "grpc":
+        pytest.importorskip("grpc")
+    listen, hidden, first, second = addresses(4)
+    options = {"peers": {"n1": first, "n2": second}, "transport": transport}
+    async with aegis.connect(f"{scheme}://{listen}", timeout=60) as db:
+        async with aegis.open(node_id="n1", listen=listen, **options):
+            await db.status(timeout=60)
+            async with aegis.open(node_id="n2", listen=hidden, advertise=listen, **options):  # no second handshake
+                while not db._connector.identity.origin:
+                    await db.status(timeout=60)
+        while (await db.status())[0].node:
+            pass
+
+        async with aegis.open(listen=listen, transport=transport, timeout=60) as other:
+            with pytest.raises(Refused, match="another cluster named"):
+                await db.put("k", "v")
+
+            assert await other.count() == 0
+
+
+@pytest.mark.usefixtures("small_segments")
+async def test_a_client_survives_a_restart_and_is_refused_after_a_restore(tmp_path: Path) -> None:
+    (listen,) = addresses(1)
+    shards = aegis.Sharding(strategy="range", replication_factor=1)
+    async with aegis.connect(listen, timeout=60) as db:
+        async with aegis.open(tmp_path / "old", listen=listen, shards=shards):
+            await db.put("z", "1")
+            await db.backup(tmp_path / "backup")
+            await Cluster(db).split(2, at="m")
+        async with aegis.open(tmp_path / "old", listen=listen, shards=shards):
+            assert await db.get("z")
+
+        await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="restored")
+
+        async with aegis.open(tmp_path / "new", listen=listen, cluster="restored"):
+            with pytest.raises(Refused, match="make a new client"):
+                await db.get("z")
+
+
+class Balancer(LocalDialer):
+    """Leads the address "front" to `backend`."""
+
+    backend = "n1"
+
+    async def dial(self, address: str, **options: Any) -> Any:
+        return await super().dial(self.backend if address == "front" else address, **options)
+
+
+async def test_a_named_node_is_not_replaced_by_another_behind_a_balancer() -> None:
+    async with aegis.LocalCluster(3) as cluster:
+        balancer = Balancer(cluster._local_ports)
+        async with aegis.Client(balancer, ["front"], timeout=60) as db:
+            visits = db.crdt("visits", "PNCounter", node="n1")
+            await visits.increment(consistency="all")
+
+            balancer.backend = "n2"
+            await cluster.kill("n1")
+
+            with pytest.raises(Unavailable):
+                await visits.increment(timeout=0.1)
+            assert await db.crdt("visits", "PNCounter").value() == 1
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("first_loop", ["closed", "stopped", "running"])
+def test_another_event_loop_can_close_a_client(first_loop: str) -> None:
+    (listen,) = addresses(1)
+    db = aegis.connect(listen, timeout=60)
+
+    async def use() -> list[Any]:
+        await db.put("k", "v")
+        await db.get("k", replica="any")
+        return [link.connection for links in db._all_links for link in links.all()]
+
+    with sync.open(listen=listen), asyncio.Runner() as runner:
+        connections = {"closed": asyncio.run, "stopped": runner.run, "running": background().call}[first_loop](use())
+
+        asyncio.run(db.close())
+
+        assert [connection.transport.is_closing() for connection in connections] == [True, True]

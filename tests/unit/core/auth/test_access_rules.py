@@ -1,0 +1,188 @@
+"""Access rules as values, tokens at a client, and the delays of failures."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from aegis_replication._client.rpc.tokens import Login, find_token, new_token
+from aegis_replication._core.auth import rules as access
+from aegis_replication._core.auth.rules import CLUSTER_ADMIN, Account, AddUser, Role, change_rules
+from aegis_replication._core.consensus.changes import (
+    REMOVED_MAX,
+    AddLearner,
+    Remove,
+    Replace,
+    apply_change,
+    leave_joint,
+    promote_learner,
+)
+from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.node.failures import ADDRESSES_MAX, Failures
+from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
+from aegis_replication.transport.tls import Tls
+
+DIGEST = b"d" * 32
+ADD_ROOT = AddUser("root", Account((CLUSTER_ADMIN,), (DIGEST,)))
+RULES = change_rules(b"", ADD_ROOT, 1)
+
+
+def test_the_bytes_of_rules_never_change() -> None:
+    assert RULES == b"\x92\x81\xa4root\x92\x91\x92\xa5admin\xc4\x00\x91\xc4 " + DIGEST + b"\x91\x01"
+
+
+@pytest.mark.parametrize(
+    ("rules", "change", "why"),
+    [
+        (b"", AddUser("a", Account((Role("admin", b"a"),), (DIGEST,))), "first user"),
+        (b"", AddUser("a", Account((CLUSTER_ADMIN,))), "first user"),
+        (RULES, access.RemoveUser("root"), "no admin"),
+        (RULES, access.RevokeRole("root", CLUSTER_ADMIN), "no admin"),
+        (RULES, access.RevokeToken("root", access.token_id(DIGEST)), "no admin"),
+        (RULES, access.RevokeToken("root", "0" * 12), "has no token"),
+        (RULES, access.RevokeRole("root", Role("read")), "has no role"),
+        (RULES, access.RemoveUser("toor"), "no user toor"),
+        (RULES, ADD_ROOT, "exists already"),
+        (RULES, AddUser("twin", Account((), (DIGEST,))), "another user"),
+        (RULES, AddUser("big", Account((Role("read", bytes(1024)),) * 128)), "the limit is"),
+    ],
+)
+def test_a_change_that_locks_admins_out_or_misses_its_object_is_refused(rules: bytes, change: Any, why: str) -> None:
+    with pytest.raises(ChangeRefused, match=why):
+        change_rules(rules, change, 2)
+
+
+def test_a_grant_that_comes_again_does_not_undo_its_revocation() -> None:
+    grant = access.GrantRole("root", Role("read"))
+    revoked = change_rules(change_rules(RULES, grant, 2), access.RevokeRole("root", Role("read")), 3)
+
+    assert change_rules(revoked, grant, 2) == revoked
+
+
+def test_a_program_that_knows_no_users_can_neither_read_their_configuration_nor_connect() -> None:
+    configuration = Configuration(("a", "b"), format=2, access=RULES)
+    stack = ConfigurationStack(configuration=configuration)
+
+    assert msgspec.msgpack.decode(configuration.encode(), type=Configuration).format == 102
+    assert decode_configuration(configuration.encode()) == configuration
+    assert "upgrade it" in stack.member_refusal("b", Introduction(format_highest=2)).reason
+    assert stack.member_refusal("b", Introduction(format_highest=2, features=wire.FEATURES)) is None
+
+
+def test_a_token_in_the_wrong_place_is_in_no_error() -> None:
+    token = new_token()
+
+    for mistake in (
+        lambda: find_token(token),
+        lambda: Login(f"Bearer {token}"),
+        lambda: access.check_change(access.RemoveUser(token)),
+        lambda: access.check_change(access.RevokeToken("root", token)),
+    ):
+        with pytest.raises(AegisError) as caught:
+            mistake()
+        assert token[-20:] not in str(caught.value)
+
+
+def test_a_token_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text(new_token())
+    file.chmod(0o644)
+
+    with pytest.raises(AegisError, match="chmod 600"):
+        find_token(str(file))
+
+
+def sent_to(address: str, login: Login, features: int = wire.FEATURES) -> bool:
+    """Return whether a connection to a mock of a node is shown the token."""
+    connection = Mock(hello=wire.Hello("client", 1, 1, features=features))
+    with suppress(Refused):
+        login.log_in(Mock(address=address, connection=connection))
+    return connection.send.called
+
+
+def test_a_token_leaves_the_machine_only_encrypted_or_on_request() -> None:
+    token, far = new_token(), "node.invalid:1"
+
+    assert sent_to("127.0.0.1:1", Login(token))
+    assert sent_to(far, Login(token, Tls(ca="ca.crt")))
+    assert sent_to(far, Login(token, insecure=True))
+    assert not sent_to(far, Login(token))
+    assert not sent_to(far, Login(token, Tls(ca="ca.crt", mode="prefer")))
+
+
+def test_an_older_node_is_shown_no_token() -> None:
+    assert not sent_to("127.0.0.1:1", Login(new_token()), features=0)
+
+
+def test_failures_of_an_address_are_slowed_ever_more_and_seldom_logged(caplog: pytest.LogCaptureFixture) -> None:
+    now = 0.0
+    failures = Failures("n1", lambda: now)
+
+    delays = [failures.note("denied", address, "why") for address in "aaaaaab"]
+    now = 61.0
+
+    assert delays == [0.025, 0.05, 0.1, 0.2, 0.4, 0.4, 0.025]
+    assert (failures.counts["denied"], len(caplog.records)) == (7, 1)
+    assert failures.note("denied", "a", "why") == 0.025
+
+
+def test_only_so_many_addresses_are_remembered() -> None:
+    failures = Failures("n1", lambda: 0.0)
+
+    for number in range(ADDRESSES_MAX + 1):
+        failures.note("denied", str(number), "why")
+
+    assert failures.note("denied", "0", "why") == 0.025
+
+
+def test_a_change_without_an_id_is_refused_since_the_next_would_pass_for_its_copy() -> None:
+    with pytest.raises(InvalidArgument, match="random id"):
+        access.decode_access(msgspec.msgpack.encode([["remove user", "shop"]]))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_token_file_is_read_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+    path, token = tmp_path / "token", "x" * 256
+    path.touch(0o600)
+    path.write_text(f"{token}\r\n", encoding)
+
+    assert find_token(str(path)) == token
+
+
+def test_a_token_may_have_a_byte_order_mark_and_a_newline(monkeypatch: pytest.MonkeyPatch) -> None:
+    token, changed = new_token(), Login()
+    monkeypatch.setenv("AEGIS_TOKEN", padded := f"\ufeff{token}\r\n")
+    changed.change(padded, [])
+
+    assert find_token("") == Login(padded).token == changed.token == token
+
+
+def test_a_replaced_node_is_recorded_until_it_is_added_again() -> None:
+    begun = apply_change(Configuration(("a",), format=3, access=RULES), Replace("a", "b"))
+
+    joint = promote_learner(begun, "b")
+    done = leave_joint(joint)
+
+    assert (joint.removed, done.removed, apply_change(done, AddLearner("a")).removed) == ((), ("a",), ())
+
+
+def test_removals_are_bounded_and_recorded_only_with_users_in_format_3() -> None:
+    def removed(**fields: Any) -> tuple[str, ...]:
+        return apply_change(Configuration(("a", "b"), **fields), Remove("b")).removed
+
+    full = tuple(map(str, range(REMOVED_MAX)))
+
+    assert removed(format=2, access=RULES) == removed(format=3) == ()
+    assert removed(format=3, access=RULES, removed=full) == (*full[1:], "b")
+
+
+def test_the_bytes_of_a_configuration_with_removed_nodes_never_change() -> None:
+    configuration = Configuration(("a",), format=3, access=b"r", removed=("b",))
+    golden = bytes.fromhex("9f 91a161 90 90 80 80 80 90 00 90 67 00 00 c40172 c2 91a162")
+
+    assert (configuration.encode(), decode_configuration(golden)) == (golden, configuration)

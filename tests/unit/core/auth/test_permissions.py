@@ -1,0 +1,136 @@
+"""The role that each request needs."""
+
+from itertools import product
+from typing import Any, get_args
+
+import msgspec
+import pytest
+
+from aegis_replication._core.auth import rules
+from aegis_replication._core.auth.permissions import Objection, Permissions
+from aegis_replication._core.auth.rights import Prefixes, Rights
+from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
+from aegis_replication._core.protocol.management import Describe, Rebalance
+from aegis_replication._core.transactions import commands as tx
+from aegis_replication.state_machine import commands as kv
+
+SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
+OWN, OTHERS = (each.session_prefix.ljust(16, b".") for each in (SHOP, Rights("bank", [])))
+OWN_ID, OTHERS_ID = (tx.transaction_id(3, session, 1) for session in (OWN, OTHERS))
+SHARDED = Permissions(has_keys=True, is_sharded=True)
+GENERATION = wire.GENERATION.pack(1)
+encode = msgspec.msgpack.encode
+
+
+def check(command: Any, session: bytes = OWN) -> Objection | None:
+    return SHARDED.check(SHOP, wire.COMMAND, GENERATION + kv.encode_command(session, 1, 1, command))
+
+
+def wrapped(batch: kv.Batch) -> list[Any]:
+    return [batch, tx.Prepare(OWN_ID, batch), tx.Commit(OWN_ID, batch, (2,))]
+
+
+def writes(key: bytes) -> list[Any]:
+    swap, clear = kv.CompareAndSet(key, b"", b""), kv.DeleteRange(key, kv.prefix_end(key))
+    return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear]
+
+
+def reads(key: bytes) -> list[Any]:
+    ranges = [kind(key, kv.prefix_end(key)) for kind in (kv.Range, kv.Keys, kv.Count)]
+    return [kv.Get(key), kv.GetMany((b"r", key)), *ranges]
+
+
+def test_these_tests_know_every_command_and_query() -> None:
+    assert {*map(type, writes(b"k")), kv.Batch} == {*get_args(kv.Command)}
+    assert {*map(type, reads(b"k")), kv.Stats} == {*get_args(kv.Query)}
+
+
+@pytest.mark.parametrize("key", [b"w", b"w1", b"a1", b"r1", b"x", b""])
+def test_a_write_needs_the_role_write_alone_in_a_batch_and_in_a_transaction(key: bytes) -> None:
+    batches = [each for write in writes(key) for each in wrapped(kv.Batch((kv.Put(b"w", b""), write)))]
+
+    verdicts = {check(command) is None for command in writes(key) + batches}
+
+    assert verdicts == {key.startswith((b"w", b"a"))}
+
+
+@pytest.mark.parametrize("key", [b"r", b"w1", b"a1", b"x", b""])
+def test_reads_and_conditions_need_the_role_read(key: bytes) -> None:
+    objections = [check(each) for each in wrapped(kv.Batch((), (kv.Condition(key, b"guess"),)))]
+    for query in map(encode, reads(key)):
+        objections.append(SHARDED.check(SHOP, wire.QUERY, GENERATION + query))
+        objections.append(SHARDED.check(SHOP, wire.READ, GENERATION + wire.encode_read(5, query)))
+
+    assert {each is None for each in objections} == {key.startswith((b"r", b"w", b"a"))}
+
+
+def test_a_range_is_allowed_exactly_if_each_key_in_it_is() -> None:
+    bounds = [b"", b"a", b"aa", b"ab", b"a\xff", b"b", b"b\x00", b"c", b"\xff", b"\xff\xff"]
+    keys = {*bounds, *filter(None, map(kv.prefix_end, bounds))}
+
+    for *prefixes, start, end in product(bounds, bounds, bounds, [*bounds, None]):
+        allowed = Prefixes(prefixes)
+        inside = [key for key in keys if start <= key and (end is None or key < end)]
+        assert allowed.has_range(start, end) == all(map(allowed.has, inside)), (prefixes, start, end)
+
+
+@pytest.mark.parametrize("command", [kv.Put(b"w", b""), kv.Take(b"w"), kv.Batch(())])
+def test_the_session_of_another_user_gives_no_remembered_result(command: Any) -> None:
+    assert check(command, OTHERS).status == wire.SESSION_EXPIRED
+
+
+def test_a_user_prepares_and_settles_only_its_own_transactions() -> None:
+    for kind, detail in ((tx.Resolve, True), (tx.Forget, 2), (tx.Decide, 2)):
+        assert check(kind(((OWN_ID, detail),)), b"") is None
+        assert check(kind(((OWN_ID, detail), (OTHERS_ID, detail))), b"").status == wire.DENIED
+    assert check(tx.Prepare(OTHERS_ID, kv.Batch(()))).detail.verdict == "abandoned"
+
+
+def about_users(change: Any) -> tuple[int, bytes]:
+    return wire.ACCESS, encode(rules.AccessRequest(change, 1))
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (wire.ADMIN, encode(Transfer())),
+        (wire.ADMIN, encode(SetLease(True))),
+        (wire.MANAGE, encode(Rebalance())),
+        (wire.BACKUP, b""),
+        (wire.BACKUP, encode((1, 1, 0))),
+        (wire.QUERY, GENERATION + encode(tx.Unsettled())),
+        (wire.QUERY, GENERATION + tx.IGNORING_LOCKS + encode(kv.Get(b"x"))),
+        (wire.COMMAND, GENERATION + encode((OWN, 1, 1, (99, b"w")))),
+        (wire.READ, b""),
+        (31, b""),
+        about_users(rules.AddToken("root", bytes(32))),
+        about_users(rules.GrantRole("shop", Role("read"))),
+        about_users(rules.GrantRole("shop", Role("admin", b"w"))),
+        about_users(rules.RemoveAllUsers()),
+    ],
+)
+def test_orders_and_unknown_requests_are_for_the_admins_of_the_cluster(kind: int, body: bytes) -> None:
+    assert SHARDED.check(SHOP, kind, body).status == wire.DENIED
+    assert SHARDED.check(Rights("root", [Role("admin")]), kind, body) is None
+
+
+def test_an_admin_of_a_prefix_grants_roles_within_it() -> None:
+    assert SHARDED.check(SHOP, *about_users(rules.GrantRole("bank", Role("write", b"a/1")))) is None
+
+
+def test_a_user_without_roles_sees_the_cluster_but_no_users() -> None:
+    probe = Rights("probe", [])
+
+    for kind, body in ((wire.STATUS, b""), (wire.ADMIN, encode(Members())), (wire.MANAGE, encode(Describe()))):
+        assert SHARDED.check(probe, kind, body) is None
+    assert SHARDED.check(probe, *about_users(None))
+    assert SHARDED.check(probe, wire.COMMAND, GENERATION + kv.encode_command(b"", 0, 0, kv.Batch(())))
+
+
+def test_a_command_of_an_own_machine_is_never_taken_for_one_about_keys() -> None:
+    own = Permissions(has_keys=False, is_sharded=False)
+
+    assert own.check(SHOP, wire.COMMAND, kv.encode_command(OWN, 1, 1, kv.Put(b"w", b"")))
+    assert own.check(SHOP, wire.QUERY, encode(kv.Get(b"r")))

@@ -1,0 +1,317 @@
+"""Clusters with users, in virtual time."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.rpc.tokens import new_token
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.local import LocalCluster
+from aegis_replication._server.node.guard import WRONG_TOKENS_MAX
+from aegis_replication._server.offline.recovering import recover_alone
+from aegis_replication.errors import ChangeRefused, PermissionDenied, Unauthenticated
+from aegis_replication.state_machine.commands import Get, encode_query
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+STRANGER = "x" * 32
+
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+
+def story(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    return wraps(test)(lambda **fixtures: run(test(**fixtures)))
+
+
+def follower_of(cluster: LocalCluster) -> str:
+    return min(cluster.nodes.keys() - {cluster.leader})
+
+
+async def send(cluster: LocalCluster, node: str, *requests: tuple[int, bytes]) -> dict[int, int]:
+    """Send requests to one node, and return the table that their statuses are entered in, by position."""
+    statuses: dict[int, int] = {}
+
+    def on_replies(packets: list[bytes]) -> None:
+        statuses.update(wire.decode_reply(packet)[:2] for packet in packets)
+
+    port = cluster.nodes[node].client_ports[0]
+    connection = await port.connect(wire.Hello("client", 1, 2), on_replies=on_replies, on_lost=lambda why: None)
+    for number, (kind, body) in enumerate(requests):
+        connection.send(wire.encode_request(kind, 1, number, body))
+    return statuses
+
+
+@pytest.mark.parametrize("shards", [None, 3])
+@story
+async def test_a_user_works_within_its_prefixes_and_nowhere_else(shards: int | None) -> None:
+    async with LocalCluster(shards=shards, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="o/"))
+        await root.grant_role("shop", "read", prefix="p/")
+        await root.put("p/tea", "3")
+
+        async with shop.transaction() as tx:
+            price = await tx.get("p/tea")
+            for number in range(8):
+                await tx.put(f"o/{number}", price.value)
+        if shards:
+            await aegis.Cluster(root).split(2)
+        await shop.put("o/all", "1", consistency="all")
+
+        assert len([each async for each in shop.scan(prefix="o/")]) == await shop.count(prefix="o/") == 9
+        assert await shop.delete_range(prefix="o/") == 9
+        for call in (shop.put("p/tea", "0"), shop.get("x", replica="any"), shop.count(), shop.set_lease(True)):
+            with pytest.raises(PermissionDenied, match="user shop lacks the role"):
+                await call
+        with pytest.raises(PermissionDenied):
+            await shop.batch().put("o/1", "1").put("o/2", "1").put("o/3", "1").put("p/tea", "0").commit()
+        with pytest.raises(Unauthenticated):
+            await cluster.client(token=STRANGER).get("p/tea")
+        assert [(each.key, each.value) async for each in root.scan()] == [(b"p/tea", b"3")]
+
+
+@story
+async def test_a_client_from_before_the_first_user_goes_on_once_its_token_is_defined() -> None:
+    async with LocalCluster(1, shards=3, seed=1) as cluster:
+        token, root = new_token(), cluster.client()
+        shop = cluster.client(token=token)
+
+        async def count_up() -> None:
+            batch = shop.batch()
+            for number in range(8):
+                batch.increment(f"o/{number}")
+            await batch.commit()
+
+        await count_up()
+        await root.add_user("root", "admin")
+        await root.add_user("shop", "write", prefix="o/", token=token)
+        await count_up()
+
+        assert [each.value async for each in root.scan()] == [b"2"] * 8
+
+
+@story
+async def test_revocations_hold_on_open_connections_and_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    async with LocalCluster(seed=1) as cluster:
+        root = cluster.client()
+        tokens = [await root.add_user("root", "admin"), await root.add_user("shop", "write")]
+        shop = cluster.client(token=tokens[1])
+        await shop.put("secret-key", "1")
+        await shop.get("secret-key", replica="any")
+
+        await root.revoke_role("shop", "write")
+        with pytest.raises(PermissionDenied):
+            await shop.get("secret-key", replica="any")
+        await root.revoke_token("shop", (await root.users())[1].token_ids[0])
+        with pytest.raises(Unauthenticated):
+            await shop.put("secret-key", "2")
+        await root.set_lease(True)
+        await root.remove_all_users()
+
+        assert (await shop.get("secret-key")).value == b"1"
+    assert "user=root address=memory state=done: revoke role write from shop" in caplog.text
+    assert "user=root address=memory state=done: SetLease(is_on=True)" in caplog.text
+    assert "denied request from memory: user shop" in caplog.text
+    assert "its token is unknown or revoked" in caplog.text
+    assert not any(secret in caplog.text for secret in (*tokens, "secret-key"))
+
+
+@story
+async def test_a_node_that_restarts_without_a_leader_refuses_strangers_slowly() -> None:
+    async with LocalCluster(seed=1) as cluster:
+        token = await cluster.client().add_user("root", "admin")
+        for name in cluster.nodes:
+            await cluster.kill(name)
+        await cluster.start("n1")
+
+        login, wrong, status = (wire.LOGIN, token.encode()), (wire.LOGIN, STRANGER.encode()), (wire.STATUS, b"")
+        user = await send(cluster, "n1", login, status)
+        guesser = await send(cluster, "n1", *[wrong] * WRONG_TOKENS_MAX, login, status)
+        await asyncio.sleep(0.01)
+
+        assert (user, guesser) == ({0: wire.OK, 1: wire.OK}, {})
+        await asyncio.sleep(1)
+        assert [*guesser.values()] == [wire.UNAUTHENTICATED] * (WRONG_TOKENS_MAX + 2)
+
+
+@story
+async def test_a_read_that_waits_at_a_lagging_node_gets_nothing_written_after_its_revocation(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with LocalCluster(seed=1, election_timeout=(3000, 4000)) as cluster:
+        root, late = cluster.client(), follower_of(cluster)
+        await root.add_user("root", "admin")
+        token = await root.add_user("shop", "read")
+        node, held = cluster.nodes[late], list[Any]()
+        with monkeypatch.context() as patch:
+            patch.setattr(node, "on_peer_packet", lambda *packet: held.append(packet))
+            await root.remove_user("shop")
+            await root.put("k", "new")
+            read = wire.encode_read(0, encode_query(Get(b"k")))
+            statuses = await send(cluster, late, (wire.LOGIN, token.encode()), (wire.READ, read))
+            await asyncio.sleep(0.01)
+
+        for packet in held:
+            node.on_peer_packet(*packet)
+        await asyncio.sleep(1)
+
+        assert statuses == {0: wire.OK, 1: wire.DROPPED}
+        assert f"remove user shop: done, but not yet on {late}" in caplog.text
+
+
+@story
+async def test_the_first_user_waits_for_members_that_are_away_or_older(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with LocalCluster(seed=1) as cluster:
+        db, away = cluster.client(), follower_of(cluster)
+        await cluster.stop(away)
+        with pytest.raises(ChangeRefused, match=f"{away} isn't connected"):
+            await db.add_user("root", "admin")
+
+        monkeypatch.setattr(wire, "FEATURES", wire.FEATURES & ~CHECKS_ACCESS)
+        await cluster.start(away)
+        await asyncio.sleep(1)
+
+        for _ in ("follows", "leads"):
+            with pytest.raises(ChangeRefused, match=f"{away} runs a program that knows no users"):
+                await db.add_user("root", "admin")
+            await db.transfer_leader(away)
+
+
+@story
+async def test_the_first_admin_gets_its_token_although_the_leader_dies_before_it_answers() -> None:
+    async with LocalCluster(seed=1) as cluster:
+        await asyncio.sleep(1)
+        leader, follower = cluster.leader, cluster.nodes[follower_of(cluster)]
+        adding = asyncio.create_task(cluster.client(token=STRANGER).add_user("root", "admin"))
+        while not follower.guard.users:  # noqa: ASYNC110  # turn by turn
+            await asyncio.sleep(0)
+
+        await cluster.kill(leader)
+
+        assert [user.name for user in await cluster.client(token=await adding).users()] == ["root"]
+
+
+class Tally(aegis.StateMachine):
+    total: int = 0
+
+    @aegis.command
+    def add(self) -> None:
+        self.total += 1
+
+    @aegis.query
+    def read(self) -> int:
+        return self.total
+
+
+@story
+async def test_commands_of_an_own_machine_need_write_and_its_queries_read() -> None:
+    async with LocalCluster(1, state_machine=Tally) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        reader, writer = [cluster.client(token=await root.add_user(role, role)) for role in ("read", "write")]
+
+        await writer.call(Tally.add)
+        with pytest.raises(PermissionDenied):
+            await reader.call(Tally.add)
+
+        assert await reader.query(Tally.read) == 1
+
+
+@story
+async def test_large_rules_reach_a_new_node_a_restored_one_and_a_recovered_one(tmp_path: Path) -> None:
+    async with LocalCluster(1, directory=tmp_path, seed=1, trailing_entries=0) as cluster:
+        root = cluster.client()
+        token = await root.add_user("root", "admin")
+        for number in range(70):
+            await root.grant_role("root", "read", prefix=f"{number:01024}")
+        await root.backup(tmp_path / "backup")
+        newcomer = await cluster.add_node()
+        assert cluster.nodes[newcomer].replica().snapshots.newest
+        users = await root.users()
+
+    await aegis.restore(tmp_path / "backup", tmp_path / "restored", cluster="local", node_id="n2", same_cluster=True)
+    recover_alone(tmp_path / "n2", now_ms=0, random=Random(1))
+
+    for directory in ("restored", "n2"):
+        async with aegis.open(tmp_path / directory, cluster="local", node_id="n2", token=token) as db:
+            assert await db.users() == users
+    assert token.encode() not in (tmp_path / "backup").read_bytes()
+
+
+@story
+async def test_a_new_node_that_has_data_but_no_rules_yet_shows_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with LocalCluster(1, seed=1, trailing_entries=0) as cluster:
+        root = cluster.client()
+        await root.put("k", "secret")
+        await root.backup(tmp_path / "backup")
+        await root.add_user("root", "admin")
+        node = await cluster.start(cluster._make_member(None))
+        take, sent = node.on_peer_packet, list[bytes]()
+        monkeypatch.setattr(node, "on_peer_packet", lambda *packet: node.replica().snapshots.newest or take(*packet))
+        monkeypatch.setattr(node.client_ports[0], "reply", lambda _, packets, count=1: sent.append(packets))
+        await root.add_node(node.id, "n2.invalid:1", voter=False)
+        await asyncio.sleep(1)
+
+        file = wire.encode_backup_read(node.replica().snapshots.newest.id, 0)
+        read = wire.encode_read(wire.ANY_AGE_MS, encode_query(Get(b"k")))
+        await send(cluster, node.id, (wire.BACKUP, file), (wire.READ, read))
+        await asyncio.sleep(1)
+
+        assert not node.guard.users
+        assert sent
+        assert b"secret" not in b"".join(sent)
+
+
+@story
+async def test_an_update_of_an_object_that_is_sent_again_as_the_rules_change_counts_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        node, counter = cluster.nodes["n1"], cluster.client().crdt("visits", "GCounter")
+        await counter.increment()
+        with monkeypatch.context() as patch:
+            patch.setattr(node.client_ports[0], "reply", lambda *_: None)
+            unanswered = asyncio.ensure_future(counter.increment())
+            await asyncio.sleep(0.1)
+        changes = [True]
+
+        def follow_rules() -> bool:
+            is_back = any(request.kind == wire.OBJECT_UPDATE for request in node._turn.from_clients)
+            return bool(is_back and changes and changes.pop())
+
+        monkeypatch.setattr(node.guard, "follow_rules", follow_rules)
+        await unanswered
+
+        assert (changes, await counter.value()) == ([], 2)
+
+
+@story
+async def test_a_denied_list_of_transactions_blames_no_shard_and_a_dry_run_is_no_order(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "aegis.audit")
+    async with LocalCluster(1, shards=2, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="o/"))
+
+        with pytest.raises(PermissionDenied, match="read without a prefix"):
+            await shop.unsettled_transactions()
+        for dry_run in (True, False):
+            await aegis.Cluster(root).rebalance(dry_run=dry_run)
+
+    assert "user shop lacks a role for a read" in caplog.text
+    assert caplog.text.count("state=asked: Rebalance") == 1

@@ -1,0 +1,232 @@
+"""Changes of objects on their way between nodes."""
+
+import msgspec
+import pytest
+
+from aegis_replication._base.ids import OWN_GROUP
+from aegis_replication._core.objects.records import Run
+from aegis_replication._core.objects.service.gossip import Found, Wanted, decode_gossip
+from aegis_replication._core.protocol import wire
+from aegis_replication.simulation import run
+from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.disk import DiskSpeed
+from tests.support.object_lab import Lab
+
+
+def test_a_gap_is_asked_for():
+    lab = Lab(2)
+    lab.run(100)
+    lab.cut("a", "b")
+    lab.do("a", SET, "add", 1)
+    lab.heal()
+
+    lab.do("a", SET, "add", 2)
+    lab.run(100)  # less than a round
+
+    assert lab.values(SET) == [{1, 2}] * 2
+
+
+def test_what_is_told_as_seen_is_durable():
+    lab = Lab(2)
+    lab.run(50)
+    lab.hosts["b"].disk.speed = DiskSpeed(50_000.0)
+
+    lab.do("a", COUNTER, "increment")
+    lab.run(2_000)
+
+    assert lab.values(COUNTER) == [1, 1]
+    assert lab.objects("a").gossip.peers["b"].seen == {}
+
+
+def test_a_node_that_was_away_gets_what_only_a_dead_third_had_said():
+    lab = Lab()
+    lab.crash("c")
+    lab.do("a", SET, "add", "tea")
+    lab.converge()
+    lab.crash("a")
+    lab.restart("b")
+
+    lab.start("c")
+    lab.converge()
+
+    assert lab.values(SET) == [{"tea"}] * 2
+
+
+def amid_a_copy():
+    """Return a cluster whose node b has the first pieces of a copy, and gets no more."""
+    lab = Lab(2, history_bytes=100, message_bytes=100, step_cost=1)
+    lab.isolate("b")
+    for number in range(12):
+        lab.do("a", (f"set {number}", "ORSet"), "add", number)
+
+    def is_later_piece(source, target, packet):
+        message = packet[4] == wire.GOSSIP and decode_gossip(packet[5:])
+        return isinstance(message, Found) and message.piece is not None and message.piece.position > 1
+
+    lab.drops = is_later_piece
+    lab.heal()
+    lab.wait_until(lambda: any(is_later_piece(*each) for each in lab.gossip), "third piece")
+    lab.drops = lambda *_: False
+    return lab
+
+
+@pytest.mark.parametrize("victim", ["sender", "receiver", "merging receiver"])
+def test_half_a_copy_is_asked_for_again(victim):
+    lab = amid_a_copy()
+    if victim == "merging receiver":
+        lab.wait_until(lambda: not lab.objects("b").store.is_whole, "merge")
+        lab.stop("b")
+
+    lab.restart("a" if victim == "sender" else "b")
+    assert (lab.objects("b").store.seen, lab.objects("b").store.objects) == ({}, {})
+    lab.converge()
+    lab.restart("b")
+
+    assert len(lab.objects("b").store.objects) == 12
+
+
+def test_pieces_of_two_copies_are_not_joined():
+    lab = Lab(2, history_bytes=0, message_bytes=100)
+    lab.isolate("b")
+    for number in range(12):
+        lab.do("a", (f"set {number}", "ORSet"), "add", number)
+    lab.heal()
+    sender, receiver = lab.objects("a").gossip, lab.objects("b").gossip
+    lab.wait_until(lambda: receiver._fetch and receiver._fetch.pieces, "first piece")
+    lab.cut("b", "a")
+    lab.do("a", ("later", "ORSet"), "add", 1)
+
+    sender._begin_copy(sender.peers["b"], Wanted(receiver._fetch.number, {}, 0))  # as when it comes after a restart
+    lab.heal()
+    lab.converge()
+
+    assert len(lab.objects("b").store.objects) == 13
+
+
+def test_a_copy_is_of_one_moment():
+    lab = amid_a_copy()
+
+    lab.do("a", ("set 0", "ORSet"), "add", "later")
+    lab.wait_until(lambda: lab.objects("b").gossip.copies, "copy")
+
+    assert lab.replica("b", ("set 0", "ORSet")).value() == {0}
+
+
+def test_a_large_object_is_copied_in_slices_and_keeps_removals():
+    lab = Lab(2, history_bytes=100, message_bytes=1_000)
+    lab.do("a", SET, "add", "removed")
+    lab.converge()
+    lab.isolate("b")
+    lab.do("a", SET, "remove", "removed")
+    lab.do("a", SET, "update", [*range(2_500)])
+    lab.do("b", SET, "add", "own")
+
+    lab.heal()
+    lab.converge()
+
+    assert lab.values(SET) == [{"own", *range(2_500)}] * 2
+    assert lab.objects("b").gossip.copies == 1
+
+
+@pytest.mark.parametrize(("elements", "copies"), [(1, 1), (2_000, 0)])
+def test_many_changes_come_as_a_copy_only_if_that_is_smaller(elements, copies):
+    lab = Lab(2, many_changes=10)
+    lab.do("a", SET, "update", [*range(elements)])
+    lab.run(100)
+    lab.isolate("b")
+    for _ in range(10):
+        lab.do("a", SET, "add", "again")
+
+    lab.heal()
+    lab.converge()
+
+    assert lab.objects("b").gossip.copies == copies
+
+
+def test_what_waits_for_a_dead_peer_is_bounded():
+    lab = Lab(history_bytes=1_000)
+    lab.isolate("c")  # its connections stay open
+    lab.do("a", COUNTER, "increment")
+    lab.run(4_000)
+    lab.gossip.clear()
+
+    for _ in range(100):
+        lab.do("a", COUNTER, "increment")
+
+    assert [lab.objects(node).store.history.size_bytes <= 1_000 for node in "ab"] == [True, True]
+    assert lab.sent_bytes("c") < 200
+    assert lab.sent_bytes("a") < 200, "changes come back to their maker"
+
+
+def test_one_add_on_a_large_set_ships_at_most_200_bytes_also_after_a_cut():
+    lab = Lab(2)
+    lab.do("a", SET, "update", [*range(10_000)])
+    lab.run(100)
+    lab.gossip.clear()
+
+    lab.do("a", SET, "add", "at once")
+    pushed = lab.sent_bytes("b")
+    lab.run(100)
+    lab.isolate("b")
+    lab.do("a", SET, "add", "apart")
+    lab.gossip.clear()
+    lab.heal()
+    lab.run(1_100)
+
+    assert 0 < pushed <= 200
+    assert lab.sent_bytes("b") <= 200
+    assert len(lab.replica("b", SET)) == 10_002
+
+
+def test_gossip_goes_only_to_those_who_know_it():
+    lab = Lab()
+    lab.downgrade("c")
+
+    lab.do("a", COUNTER, "increment")
+    lab.run(3_000)
+    assert lab.sent_bytes("c") == 0
+    lab.hosts["c"].upgrade()
+    lab.restart("c")
+    lab.converge()
+
+    assert lab.values(COUNTER) == [1] * 3
+
+
+@pytest.mark.parametrize("delta", [[2, "ORSet", []], [1, "Tree", []], [1, "ORSet", []], None])
+def test_a_change_of_a_newer_program_is_named_and_left_out(delta):
+    lab, encode = Lab(2), msgspec.msgpack.encode
+    body = encode(Run("newer", 1, [encode(("set", encode(delta)))]) if delta else [99])
+
+    lab.hosts["a"].receive("b", wire.encode_message(OWN_GROUP, wire.Gossip(body)))
+    lab.run(100)
+
+    assert "from b; if that runs a later program, upgrade" in lab.objects("a").warning
+    assert (lab.objects("a").store.seen, lab.objects("a").store.objects) == ({}, {})
+
+
+def test_two_types_that_got_one_name_apart_both_stay():
+    lab = Lab(2)
+    lab.isolate("a")
+    lab.do("a", ("x", "GCounter"), "increment")
+    lab.do("b", ("x", "GSet"), "add", 5)
+
+    lab.heal()
+    lab.converge()
+
+    assert lab.values(("x", "GCounter")) + lab.values(("x", "GSet")) == [1, 1, {5}, {5}]
+    assert lab.do("a", ("x", "ORSet"), "add", 5) == wire.WRONG_TYPE
+
+
+def test_a_run_with_objects_keeps_its_promises_and_repeats():
+    report = run(0, crdt=True)
+
+    assert report.is_good, report.failures
+    assert run(0, crdt=True) == report
+
+
+@pytest.mark.long
+def test_runs_with_objects_meet_every_fault():
+    reports = [run(seed, crdt=True) for seed in range(1, 16)]
+
+    assert [each.failures for each in reports if not each.is_good] == []
+    assert [kind for kind in reports[0].faults if not any(each.faults[kind] for each in reports)] == []

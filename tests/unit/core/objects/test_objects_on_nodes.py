@@ -1,0 +1,175 @@
+"""Objects on real nodes in this program, beside keys."""
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import crdt, errors, sync
+from aegis_replication._base.ids import OWN_GROUP
+from aegis_replication._core.auth.permissions import Permissions
+from aegis_replication._core.auth.rights import Rights
+from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.objects.requests import Export, Leave, Listing, Open, Query, Update, Wait
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import SetNodeState
+from aegis_replication._server.node.metrics import node_figures
+from aegis_replication.cli.main import main
+from aegis_replication.crdt import ORSet, PNCounter
+from tests.fuzz.object_samples import CALLS
+
+HUNG = 60.0
+GOLDEN = Path(__file__).parents[3] / "golden" / "objects-1"
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+
+async def test_ones_own_group_says_nothing_of_the_cluster():
+    async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="never founded", timeout=HUNG) as db:
+        node = db.node
+        before = node.engine.introduction
+
+        await db.crdt("visits", PNCounter).increment()
+
+        assert node.engine.introduction == before
+        assert not node.is_leader
+        assert [*node.status()["groups"]] == ["1"]
+        assert not any(str(OWN_GROUP) in figure.labels for figure in node_figures(node))
+        assert await node.drain(timeout=HUNG)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_a_node_that_starts_cut_off_serves_objects(tmp_path, shards):
+    async with aegis.LocalCluster(3, directory=tmp_path, shards=shards, timeout=HUNG) as cluster:
+        db = cluster.client()
+        visits = db.crdt("visits", PNCounter)
+        await db.put("visits", "a key of the same name")
+        assert await visits.value(consistency="all") == 0
+        assert {node.storage.identity.format_version for node in cluster.nodes.values()} == {3 if shards else 1}
+        await visits.increment(consistency="all")
+        for name in ("n1", "n2", "n3"):
+            await cluster.kill(name)
+
+        node = await cluster.start("n2")
+        await visits.increment()
+        await cluster.start("n1")
+        await cluster.start("n3")
+
+        assert (await db.get("visits")).value == b"a key of the same name"
+        assert await db.crdt("visits", PNCounter, node=await cluster.add_node()).value() == 2
+        assert (node.storage.identity.format_version, node.storage.identity.is_sharded) == (4, bool(shards))
+        assert str(OWN_GROUP) not in node.status()["groups"]
+
+
+def test_objects_work_without_await():
+    with sync.open(None, timeout=HUNG) as db:
+        tags = db.crdt("users", crdt.ORMap).at("ann", ORSet)
+        values = tags.changes()
+        assert next(values) == set()
+
+        tags.add("new", consistency="all")
+
+        assert next(values) == {"new"}
+        assert db.crdts() == [("users", "ORMap")]
+
+
+def test_a_cluster_without_objects_imports_nothing_of_them():
+    code = (
+        "import sys; from aegis_replication import sync\n"
+        "with sync.open(None, timeout=60) as db: db.put('k', 'v')\n"
+        "assert not [name for name in sys.modules if 'replication.crdt' in name or 'replication.objects' in name]"
+    )
+
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+async def test_the_golden_objects_load_and_pass_the_offline_tools(tmp_path, capfd):
+    """The directory holds the samples twice: in a snapshot, and in the log behind it."""
+    data = shutil.copytree(GOLDEN, tmp_path / "data")
+
+    async with aegis.open(data, timeout=HUNG) as db, aegis.open(None, timeout=HUNG) as new:
+        await new.import_crdts((GOLDEN.parent / "export-1.objects").read_bytes())
+        for name, calls in CALLS.items():
+            alone = getattr(crdt, name)("alone")
+            for method, *args in calls:
+                getattr(alone, method)(*args)
+            assert [await db.crdt(f"{at}/{name}", name).value() for at in ("snapshot", "log")] == [alone.value()] * 2
+            assert await new.crdt(f"log/{name}", name).value() == alone.value()
+
+    (snapshot,) = (data / "snapshots").glob(f"{OWN_GROUP}-*")
+    assert main(["wal", "verify", str(data)]) == 0
+    assert main(["snapshot", "inspect", str(snapshot), "-o", "json"]) == 0
+    assert '"machine": "objects"' in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["r1", "w1", "x", ""])
+def test_objects_need_the_roles_of_keys_of_their_names(name):
+    rights = Rights("shop", [Role("read", b"r"), Role("write", b"w")])
+
+    def allowed(kind, *requests):
+        check = Permissions(has_keys=True, is_sharded=True).check
+        return {check(rights, kind, msgspec.msgpack.encode(each)) is None for each in requests}
+
+    reads = Query(name, "GSet", b"", {}), Wait(name, "GSet", "changed", "one", {}, 0), Listing(name)
+    assert allowed(wire.OBJECT_UPDATE, Open(name), Update(name, "GSet", b"", {}, b"", 1, 1)) == {name == "w1"}
+    assert allowed(wire.OBJECT_QUERY, *reads) == {name in ("r1", "w1")}
+    assert allowed(wire.OBJECT_UPDATE, Leave(name)) | allowed(wire.OBJECT_QUERY, Export(name, 1, 0)) == {False}
+
+
+async def test_a_running_node_is_removed_only_when_another_has_its_changes():
+    async with aegis.LocalCluster(3, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.transfer_leader("n1")
+        cluster.partition(["n1", "n2"], ["n3"])
+        await db.crdt("visits", PNCounter, node="n3").increment()
+
+        with pytest.raises(errors.ChangeRefused, match="aegis crdt export"):
+            await db.remove_node("n3", timeout=1.0)
+        with pytest.raises(errors.Unavailable, match="being removed"):
+            await db.crdt("visits", PNCounter, node="n3").increment(timeout=0.3)
+        cluster.heal()
+        await db.remove_node("n3")
+
+        assert await db.crdt("visits", PNCounter, node="n1").value() == 1
+
+
+async def until_leaving(node, why):
+    """Wait until a node knows that it is leaving, and why."""
+    async with asyncio.timeout(HUNG):
+        while why not in node.engine.departure():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_a_node_that_was_removed_while_down_takes_no_updates_and_can_be_exported(tmp_path):
+    async with aegis.LocalCluster(3, directory=tmp_path, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.put("founded", "yes", consistency="all")
+        await db.transfer_leader("n1")
+        cluster.partition(["n1", "n2"], ["n3"])
+        await db.crdt("visits", PNCounter, node="n3").increment()
+        await cluster.kill("n3")
+        await db.remove_node("n3")
+        cluster.heal()
+
+        await until_leaving(await cluster.start("n3"), "refuse")
+
+        with pytest.raises(errors.Unavailable, match="its peers refuse it"):
+            await db.crdt("visits", PNCounter, node="n3").increment(timeout=0.3)
+        await db.import_crdts(await db.export_crdts(node="n3", consistency="one"))
+        assert await db.crdt("visits", PNCounter, node="n2").value() == 1
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_a_node_knows_that_it_is_being_replaced_or_decommissioned(shards):
+    async with aegis.LocalCluster(4, shards=shards, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.crdt("visits", PNCounter, node="n3").increment()
+
+        await (db.manage(SetNodeState("n3", "leaving")) if shards else db.replace_node("n3", "n5", "n5:1", wait=False))
+
+        await until_leaving(cluster.nodes["n3"], "decommissioned" if shards else "replaced")
+        assert await db.crdt("visits", PNCounter, node="n1").value() == 1

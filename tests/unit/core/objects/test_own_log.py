@@ -1,0 +1,159 @@
+"""Objects on one node's disk."""
+
+import msgspec
+import pytest
+
+from aegis_replication._base.ids import OWN_GROUP
+from aegis_replication._core.objects.records import Run, encode_change
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import Received
+from aegis_replication.crdt import ORSet
+from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.disk import LOG, SNAPSHOTS, DiskSpeed
+from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
+from tests.support.object_lab import Lab
+
+
+def test_each_process_has_a_name_of_its_own():
+    lab = Lab()
+    lab.do("a", COUNTER, "increment")
+    older = lab.copy_disk("a")
+    lab.do("a", COUNTER, "increment", 10)
+    lab.converge()
+
+    lab.isolate("a")
+    lab.put_back("a", older)
+    lab.do("a", COUNTER, "increment", 100)
+    lab.heal()
+    lab.converge()
+
+    assert lab.values(COUNTER) == [111] * 3
+
+
+def test_no_update_before_the_name():
+    """The name is in the entry of each change, and nobody hears of either before the flush."""
+    lab = Lab()
+    lab.run(50)
+    lab.hosts["a"].disk.speed = DiskSpeed(50_000.0)
+
+    status = lab.do("a", COUNTER, "increment")
+    lab.restart("a")
+
+    assert status == wire.UNKNOWN
+    assert [lab.objects(node).store.seen for node in "abc"] == [{}] * 3
+
+
+@pytest.mark.parametrize("snapshot_log_bytes", [300, 1_000_000])
+def test_a_replay_makes_the_same_deltas(snapshot_log_bytes):
+    lab, id = Lab(1, snapshot_log_bytes=snapshot_log_bytes), ("rounds", "ResettableCounter")
+    for _ in range(10):
+        lab.do("a", id, "increment")
+    before = lab.objects("a").store
+
+    lab.restart("a")
+
+    after = lab.objects("a").store
+    assert after.find(*id).replica.to_bytes() == before.find(*id).replica.to_bytes()
+    assert after.history.run_from(before.actor, 1, 10_000) == before.history.run_from(before.actor, 1, 10_000)
+
+
+def test_a_replayed_register_has_the_same_stamp():
+    lab, id = Lab(1), ("motto", "LWWRegister")
+    lab.do("a", id, "set", "hello")
+    stamp = lab.replica("a", id).timestamp
+
+    lab.run(5_000)
+    lab.restart("a")
+
+    assert lab.replica("a", id).timestamp == stamp > 1_600_000_000_000
+
+
+def test_only_changes_can_be_called():
+    lab = Lab(1)
+    lab.do("a", SET, "add", "tea")
+    before = lab.replica("a", SET).to_bytes()
+
+    statuses = {lab.do("a", SET, method) for method in ("merge", "collect", "value", "_mint", "delta", "of_tomorrow")}
+
+    assert statuses == {wire.INVALID}
+    assert lab.replica("a", SET).to_bytes() == before
+
+
+@pytest.mark.parametrize("call", range(1, 9))
+def test_the_format_rises_before_the_first_object_wherever_the_power_fails(call):
+    lab = Lab(1)
+    lab.run(200)
+    host = lab.hosts["a"]
+    lab.do("a", SET, "remove", "nothing")
+    assert host.storage.identity.format_version == FORMAT_FIRST
+
+    host.disk.cut_at = host.disk.calls + call
+    lab.do("a", SET, "add", "tea")
+    lab.restart("a")
+    lab.do("a", SET, "add", "milk")
+
+    assert host.storage.identity.format_version == FORMAT_OBJECTS
+
+
+def test_snapshots_keep_the_log_short():
+    lab = Lab(1, snapshot_log_bytes=1_000, history_bytes=500)
+
+    for _ in range(100):
+        lab.do("a", COUNTER, "increment")
+    lab.restart("a")
+
+    assert lab.values(COUNTER) == [100]
+    assert lab.hosts["a"].storage.stats().live_bytes < 4_000
+
+
+def damaged(nodes, directory, **limits):
+    """Return a cluster whose node a has started on a disk with wrong bits in an element of a set."""
+    lab = Lab(nodes, **limits)
+    for element in ["needle", *range(20)]:
+        lab.do("a", SET, "add", element)
+    lab.run(500)
+    lab.stop("a")
+    disk = lab.hosts["a"].disk
+    for name in disk.list(directory):
+        handle = disk.open(path := f"{directory}/{name}", "read")
+        if (offset := disk.pread(handle, disk.size(handle), 0).find(b"needle")) >= 0:
+            assert disk.flip(path, offset)
+            assert disk.flip(path, offset + 1, 3)
+    lab.watch.durable.pop("a")
+    lab.start("a")
+    lab.run(2_000)
+    return lab
+
+
+@pytest.mark.parametrize(
+    ("directory", "limits"), [(LOG, {}), (SNAPSHOTS, {"snapshot_log_bytes": 900, "history_bytes": 100})]
+)
+def test_damaged_objects_are_fetched_from_peers_and_stop_a_lone_node(directory, limits):
+    lab = damaged(2, directory, **limits)
+    warning = lab.objects("a").warning
+
+    lab.restart("a")
+
+    assert "damaged" in warning
+    assert lab.objects("a").warning == ""
+    assert lab.values(SET) == [{"needle", *range(20)}] * 2
+    assert damaged(1, directory, **limits).hosts["a"].state == "refused"
+
+
+def test_a_damaged_entry_behind_a_snapshot_does_not_keep_the_log_from_being_recycled():
+    lab = damaged(1, LOG, snapshot_log_bytes=900)
+
+    assert lab.values(SET) == [{"needle", *range(20)}]
+    assert not lab.hosts["a"].storage._wal.live.of(OWN_GROUP).damaged
+
+
+def test_a_turn_merges_at_most_one_large_change():
+    lab, there = Lab(2), ORSet("there")
+    changes = [encode_change("set", there.add(letter * 100_000)) for letter in "xy"]
+    engine = lab.hosts["a"].engine
+    engine.handle(Received("b", OWN_GROUP, wire.Gossip(msgspec.msgpack.encode(Run("there", 1, changes)))))
+
+    for _ in range(4):
+        engine.take_effects()
+
+    assert (engine.objects.store.seen, engine.has_more) == ({"there": 1}, True)

@@ -1,0 +1,164 @@
+"""docs/wire.md says what the code does: its kinds, statuses and limits, and a conversation, byte by byte."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import (
+    Describe,
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetPolicy,
+    decode_management,
+)
+from aegis_replication._core.protocol.wire import Hello, Limits
+from aegis_replication.errors import ProtocolError
+from aegis_replication.transport.handshake import take_hello
+
+PAGE = (Path(__file__).parents[4] / "docs" / "wire.md").read_text(encoding="utf-8")
+SOURCE = Path(wire.__file__).read_text(encoding="utf-8")
+KINDS = {
+    name: value
+    for name, value in vars(wire).items()
+    if name in ("ALIVE", "PIECE", "PING", "REPLY", "HELLO", "NODE_MESSAGE", "GOSSIP")
+    or re.search(rf"^{name} = _add\(", SOURCE, re.MULTILINE)  # the rows of wire.REQUESTS
+    or name.startswith(
+        ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_R", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
+    )
+}
+# What clients of version 1 send first: never change it.
+HELLO_1 = bytes.fromhex(
+    "1b010000ff41454749530d0a1ade0016a4726f6c65a6636c69656e74a66c6f7765737401a76869676865737401a7636c7573746572a46465"
+    "6d6fa46e6f6465a0ab696e6361726e6174696f6e00a6746172676574a0ae636c69656e745f61646472657373a0a8666561747572657300a6"
+    "6c696d69747395ce00010000ce00100000ce00200000ce00400000ce00800000a77265667573616ca0ac706565725f61646472657373a0a8"
+    "7072696f7269747901ad636f6e66696775726174696f6e00ae666f726d61745f6869676865737401a76861735f6c6f67c2a66f726967696e"
+    "00a770726f6365737300b2636f6e66696775726174696f6e5f7465726d00ac7265667573616c5f636f646500a8636f6d6d616e6473c400a6"
+    "707974686f6ea0"
+)
+
+
+def table(heading: str) -> dict[str, int]:
+    """Name -> number of the rows under a table's heading, whichever of its first two columns is which."""
+    rows = PAGE[PAGE.index(heading) :].split("\n\n", 1)[0].splitlines()[2:]
+    found = {}
+    for row in rows:
+        first, second = (cell.strip() for cell in row.strip("|").split("|")[:2])
+        name, number = (second, first) if first.isdecimal() else (first, second)
+        found[name] = int(number)
+    return found
+
+
+def dumps() -> list[bytes]:
+    blocks = re.findall(r"^```hex\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
+    return [bytes.fromhex("".join(line.partition("#")[0] for line in block.splitlines())) for block in blocks]
+
+
+def test_the_table_of_kinds_is_complete_and_right() -> None:
+    assert table("| kind | name |") == KINDS
+
+
+def test_the_table_of_statuses_is_complete_and_right() -> None:
+    names = ("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN",
+             "NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL",
+             "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED")  # fmt: skip
+
+    assert table("| status | name |") == {name: vars(wire)[name] for name in names}
+
+
+def test_the_table_of_limits_is_complete_and_right() -> None:
+    limits = {name: getattr(Limits(), name) for name in Limits.__struct_fields__}
+
+    assert table("| limit | bytes |") == {
+        "HELLO_BYTES_MAX": wire.HELLO_BYTES_MAX,
+        "PIECE_BYTES": wire.PIECE_BYTES,
+        **limits,
+    }
+
+
+def test_the_table_of_the_handshake_names_each_field_in_order() -> None:
+    rows = PAGE[PAGE.index("| field | meaning |") :].split("\n\n", 1)[0].splitlines()[2:]
+
+    names = [name.strip() for row in rows for name in row.strip("|").split("|")[0].split(",")]
+
+    assert names == list(Hello.__struct_fields__)
+
+
+def test_the_dump_is_what_a_client_sends() -> None:
+    sent, _ = dumps()
+    buffer = bytearray(sent)
+
+    hello = take_hello(buffer)
+
+    assert hello == Hello("client", 1, 2, cluster="demo")
+    assert bytes(buffer) == wire.encode_request(wire.PING, 0, 7, b"")
+    assert sent == wire.encode_hello(hello) + bytes(buffer)
+
+
+def test_a_client_of_version_1_is_understood_and_served_unless_there_are_shards() -> None:
+    whole, sharded = (
+        wire.own_hello("demo", "n1", Introduction(1, is_sharded=each), Limits()) for each in (False, True)
+    )
+
+    hello = take_hello(bytearray(HELLO_1))
+
+    assert hello == Hello("client", 1, 1, cluster="demo")
+    assert wire.choose_version(whole, hello) == 1
+    with pytest.raises(ProtocolError, match="upgrade"):
+        wire.choose_version(sharded, hello)
+
+
+def test_requests_about_shards_are_the_arrays_of_the_page() -> None:
+    arrays = [["describe"], ["node", "n1", "up", True], ["move", 2, "n1", "n4"], ["rebalance"], ["policy", None, 9]]
+
+    found = [decode_management(msgspec.msgpack.encode(array)) for array in arrays]
+
+    assert found == [
+        Describe(),
+        SetNodeState("n1", "up", True),
+        MoveReplica(2, "n1", "n4"),
+        Rebalance(),
+        SetPolicy(None, 9),
+    ]
+    assert all(f'| `["{array[0]}"' in PAGE for array in arrays)
+
+
+async def test_a_node_answers_the_dump_as_the_page_says(sandbox: Any) -> None:
+    sent, answered = dumps()
+    port = await sandbox.clients_port()
+    port.own = sandbox.own(role="client", cluster="demo")
+
+    client = await sandbox.stranger(port.address, sent)
+
+    assert (await client.hello()).refusal == ""
+    assert await client.read(len(answered)) == answered
+
+
+@pytest.mark.parametrize(
+    "claim",
+    [
+        "8,192 in all and 4,096 from one address",
+        "| a client's requests without a reply | 1,024 |",
+        "| replies that a client doesn't read | 1 MiB |",
+        "| the same | 32 MiB |",
+        "| requests above 64 KiB, of all clients together | 32 MiB |",
+        "| time from a packet's first byte to its last | 10 seconds |",
+        "| time in which a client takes none of its replies | 30 seconds |",
+        "| time without a request | 10 minutes |",
+    ],
+)
+def test_the_caps_in_the_text_are_those_of_the_port(claim: str) -> None:
+    from aegis_replication.transport.accepted_client import PortLimits
+
+    limits = PortLimits()
+
+    assert claim in " ".join(PAGE.split())
+    assert (limits.connections, limits.connections_per_address, limits.requests_in_flight) == (8192, 4096, 1024)
+    assert (limits.reply_bytes_queued, limits.reply_bytes_max) == (2**20, 32 * 2**20)
+    assert limits.large_request_bytes == 32 * 2**20
+    assert (limits.handshake, limits.packet, limits.stalled, limits.idle) == (5, 10, 30, 600)

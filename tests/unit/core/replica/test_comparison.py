@@ -1,0 +1,187 @@
+"""The replicas of a group notice while they run that one of them holds another state."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication._core.replica.comparison import TURN_BYTES, Comparison, StateComparison
+from aegis_replication._core.replica.effects import no_effects
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation.cluster import GROUP
+
+EVERY_MS = 100.0
+
+
+def made(nodes: int = 3, **settings: object) -> Cluster:
+    cluster = Cluster(nodes, seed=5, compare_every_ms=EVERY_MS, **settings)
+    assert cluster.administer(Transfer("a")) or nodes == 1
+    cluster.put("k", "v")
+    return cluster
+
+
+def comparison(cluster: Cluster, node: str) -> StateComparison:
+    return cluster.hosts[node].replica(GROUP).comparison
+
+
+def named(cluster: Cluster) -> set[tuple[str, ...]]:
+    """Who differs, as each node that runs says."""
+    return {tuple(sorted(comparison(cluster, node).differing)) for node, host in cluster.hosts.items() if host.is_up}
+
+
+def test_one_that_differs_is_named_by_all_while_no_command_comes_and_until_it_is_filled_anew() -> None:
+    cluster = made()
+    cluster.run(10 * EVERY_MS)
+    before = named(cluster)
+
+    cluster.alter_state("c")
+    cluster.run(5 * EVERY_MS)
+
+    assert before == {()}
+    assert named(cluster) == {("c",)}
+    told = comparison(cluster, "b").describe()
+    assert "the state of c differs from that of the other replicas" in told
+    assert "stop c, remove it from the members, empty its directory" in told
+
+    cluster.administer(Remove("c"))
+    cluster.wipe("c")
+    cluster.start("c")
+    cluster.administer(AddLearner("c", "c.test:7481", promote=True))
+    cluster.run(10 * EVERY_MS)
+
+    assert named(cluster) == {()}
+
+
+def test_what_is_known_outlives_the_leader_and_the_one_that_differs() -> None:
+    cluster = made()
+    cluster.alter_state("c")
+    cluster.run(5 * EVERY_MS)
+    cluster.crash("c", losing="nothing")
+
+    cluster.administer(Transfer("b"))
+    cluster.run(20 * EVERY_MS)
+
+    assert cluster.leader() == "b"
+    assert named(cluster) == {("c",)}
+
+
+def test_a_difference_is_found_again_after_all_nodes_were_restarted() -> None:
+    """The altered state was saved in a snapshot: it is what the node starts from."""
+    cluster = made()
+    cluster.alter_state("c")
+    for number in range(250):
+        cluster.put("k", str(number))
+    for node in cluster.nodes:
+        cluster.stop(node)
+
+    cluster.recover()
+    cluster.run(10 * EVERY_MS)
+
+    assert named(cluster) == {("c",)}
+
+
+def test_where_two_replicas_differ_and_nobody_can_say_who_is_right_both_are_named() -> None:
+    cluster = made(2)
+
+    cluster.alter_state("b")
+    cluster.run(5 * EVERY_MS)
+
+    assert named(cluster) == {("a", "b")}
+    assert "no majority holds the same" in comparison(cluster, "a").describe()
+
+
+def test_a_learner_is_compared_too() -> None:
+    cluster = made()
+    cluster.add_node("d")
+    cluster.administer(AddLearner("d", "d.test:7481"))
+    cluster.run(500.0)
+
+    cluster.alter_state("d")
+    cluster.run(5 * EVERY_MS)
+
+    assert named(cluster) == {("d",)}
+
+
+def test_states_are_compared_while_commands_come_all_the_time() -> None:
+    cluster = made()
+
+    for number in range(300):
+        cluster.put(f"k{number % 20}", str(number))
+    compared = {comparison(cluster, node).compared for node in cluster.nodes}
+
+    assert len(compared) == 1
+    assert compared.pop() > 100
+    assert named(cluster) == {()}
+
+
+class Large:
+    """A machine whose state comes in many pieces."""
+
+    def __init__(self) -> None:
+        self.pulled = 0
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        for _ in range(100):
+            self.pulled += 1
+            yield b"x" * TURN_BYTES
+
+    freeze = comparable_pieces
+
+
+def test_a_large_state_is_digested_a_piece_at_a_time() -> None:
+    cluster = made(1)
+    replica = cluster.hosts["a"].replica(GROUP)
+    machine = Large()
+    taken = StateComparison(replica.raft, machine, EVERY_MS)  # type: ignore[arg-type]
+    taken._wanted = 7
+    pulled = []
+
+    while taken.is_at_work(7):
+        taken.advance(7, 0.0, cluster.hosts["a"].engine._effects, is_whole=True)
+        pulled.append(machine.pulled)
+
+    assert pulled[:4] == [0, 1, 2, 3]
+    assert pulled[-1] == 100
+
+
+class Broken(Large):
+    """A machine that can't copy its state."""
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        raise OSError("no room for a copy")
+
+
+def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None:
+    replica = made(1).hosts["a"].replica(GROUP)
+    broken = StateComparison(replica.raft, Broken(), EVERY_MS)  # type: ignore[arg-type]
+    effects = no_effects()
+
+    for entry in (7, 8):
+        broken._wanted = entry
+        broken.advance(entry, 0.0, effects, is_whole=True)
+
+    assert not broken.is_at_work(8)
+    assert [change.why for change in effects.changes] == [
+        "the state can't be compared with that of other replicas: OSError('no room for a copy')"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("digests", "known", "differing"),
+    [
+        ({"a": b"1", "b": b"1", "c": b"1"}, {}, {}),
+        ({"a": b"1", "b": b"1", "c": b"2"}, {}, {"c": 9}),
+        ({"a": b"1", "b": b"2", "c": b"2"}, {}, {"a": 9}),
+        ({"a": b"1", "b": b"2", "c": b"3"}, {}, {"a": 9, "b": 9, "c": 9}),
+        ({"a": b"1", "b": b"2", "c": b""}, {}, {"a": 9, "b": 9}),  # c would decide
+        ({"a": b"1", "b": b"1", "c": b""}, {"c": 4}, {"c": 4}),  # c may differ still
+        ({"a": b"1", "b": b"1", "c": b"1"}, {"c": 4}, {}),
+        ({"a": b"1", "b": b"", "c": b""}, {"a": 4, "b": 4}, {"a": 4, "b": 4}),
+    ],
+)
+def test_most_members_are_right(digests: dict[str, bytes], known: dict[str, int], differing: dict[str, int]) -> None:
+    ended = Comparison(9, frozenset("bc"))
+    ended.answers = digests
+
+    assert ended.find_differing(frozenset("abc"), known) == differing

@@ -1,0 +1,79 @@
+"""A group that needs a revision lift takes no write before it, whichever node crashes or leads meanwhile."""
+
+import pytest
+
+from aegis_replication._core.consensus.messages import AppendEntries
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import SplitShard
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_HIGHEST, Kind
+from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+
+LIFTED = 1_000_000  # the engines' wall clock begins at one second
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Three nodes whose shard needs a lift. No leader appends the lift before `monkeypatch.undo()`."""
+    cluster = ShardedEngines(strategy="range", auto_rebalance=False, format_highest=FORMAT_HIGHEST)
+    monkeypatch.setattr(Replica, "_lift", lambda replica, effects: False)
+    raft = cluster.raft("n1")
+    raft.propose(Kind.CONFIGURATION, raft.configuration.requiring_lift().encode())
+    cluster.pass_time(200)
+    return cluster
+
+
+def test_a_write_waits_for_the_lift(cluster, monkeypatch):
+    number = cluster.send("n1", wire.COMMAND, SHARD, put_body(b"k", b""))
+    cluster.pass_time(100)
+
+    monkeypatch.undo()
+    cluster.until(lambda: number in cluster.replies)
+
+    assert cluster.replies[number][1] > LIFTED
+
+
+def test_a_split_waits_for_the_lift(cluster, monkeypatch):
+    assert cluster.manage(SplitShard(SHARD, 1, b"m"))[0] == wire.OK
+    cluster.pass_time(300)
+
+    monkeypatch.undo()
+    cluster.until(lambda: len(cluster.catalog.placements) == 2)
+    cluster.rest()
+
+    assert cluster.put(b"z", b"") > LIFTED
+
+
+def test_the_next_leader_lifts_if_the_first_one_dies_with_its_lift(cluster, monkeypatch):
+    cluster.drops = lambda source, target, group, message: source == "n1" and isinstance(message, AppendEntries)
+    monkeypatch.undo()
+    cluster.until(lambda: not cluster.raft("n1").configuration.needs_lift)
+    assert cluster.raft("n2").configuration.needs_lift
+
+    cluster.kill("n1")
+
+    assert cluster.put(b"k", b"") > LIFTED
+
+
+def test_a_lift_stays_due_over_a_restart_and_is_not_repeated(cluster, monkeypatch):
+    monkeypatch.undo()
+    versions = []
+
+    for _ in range(2):
+        cluster.kill(*cluster.founders)
+        for name in cluster.founders:
+            cluster.start(name)
+        versions.append(cluster.put(b"k", b""))
+
+    assert LIFTED < versions[0] == versions[1] - 1
+
+
+@pytest.mark.parametrize("machine", [SessionMachine(KeyValueMachine()), shard_machine()])
+def test_a_lift_from_a_client_is_refused(machine):
+    with pytest.raises(InvalidCommand, match="leader"):
+        machine.check(encode_command(NO_SESSION, 0, 0, Lift(2**62)))

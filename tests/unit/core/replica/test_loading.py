@@ -1,0 +1,235 @@
+"""A node that loads a large state votes and takes entries. It leads nobody, and answers no clients."""
+
+from collections.abc import Iterator
+from random import Random
+
+import msgspec
+import pytest
+
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._core.consensus.messages import AppendEntries, RequestVote, VoteReply
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import ChunkStored, PeerConnected, Persisted, Received, Requested, Ticked
+from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
+from aegis_replication.errors import CorruptRecord
+from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, RecoveredGroup, SnapshotMeta, make_entry
+from aegis_replication.state_machine import key_value
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.commands import (
+    NO_SESSION,
+    Batch,
+    Get,
+    Put,
+    encode_command,
+    encode_query,
+    join_commands,
+)
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import SessionMachine
+
+AT = EntryId(1, 100)
+
+
+def pieces_of_a_large_state(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    monkeypatch.setattr(key_value, "PIECE_BYTES", 100)
+    source = KeyValueMachine()
+    for number in range(100):
+        source.handlers[Put](Put(b"%03d" % number, b"value"))
+    return list(SessionMachine(source).freeze())
+
+
+def starting(pieces: Iterator[bytes] | list[bytes], *voters: str) -> ReplicationEngine:
+    """A node whose log begins after a snapshot of these pieces."""
+    meta = SnapshotMeta(AT.term, AT.index, AT.index, make_configuration(voters).encode(), 1)
+    spec = GroupSpec(
+        RaftConfig(node_id="n1", peers=list(voters)),
+        SessionMachine(KeyValueMachine()),
+        RecoveredGroup(HardState(1), AT, [], snapshot=meta),
+        bootstrap=make_configuration(voters),
+        snapshot_pieces=pieces,
+        snapshot_bytes=4000,
+        limits=ReplicaLimits(restore_pieces=1),
+    )
+    engine = ReplicationEngine(node="n1", groups={1: spec}, random=Random(1), now_ms=0.0)
+    for peer in voters[1:]:
+        engine.handle(PeerConnected(peer))
+    return engine
+
+
+def test_a_node_that_loads_its_state_votes_and_does_not_stand_for_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = starting(pieces_of_a_large_state(monkeypatch), "n1", "n2", "n3")
+    replica = engine.replicas[1]
+    engine.handle(Ticked(10_000.0, 10_000))
+
+    engine.handle(Received("n2", 1, RequestVote(5, AT)))
+    effects = engine.take_effects()
+    for write in effects.writes:
+        engine.handle(Persisted(1, write.number))
+    said = engine.take_effects().messages
+
+    assert replica.loading.startswith("loading, ")
+    assert replica.raft.role == "follower"
+    assert [message.granted for _, _, message in said if isinstance(message, VoteReply)] == [True]
+
+
+def test_reads_are_told_to_come_back_until_the_state_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = starting(pieces_of_a_large_state(monkeypatch), "n1")
+    replica = engine.replicas[1]
+    query = wire.encode_read(wire.ANY_AGE_MS, encode_query(Get(b"042")))
+
+    engine.handle(Requested(1, 1, wire.READ, 1, query))
+    ((_, packet),) = engine.take_effects().replies
+    seen = [replica.loading]
+    while replica.loading:
+        engine.take_effects()
+        seen.append(replica.loading)
+
+    _, status, why = wire.decode_reply(packet[4:])
+    assert status == wire.OVERLOADED
+    assert "n1 is starting (loading, " in msgspec.msgpack.decode(why)
+    assert len(set(seen)) > 5, "the percentage rises"
+    assert replica.applied == AT.index
+    assert len(replica.machine.inner) == 100  # type: ignore[attr-defined]
+
+
+def broken(pieces: list[bytes]) -> Iterator[bytes]:
+    yield from pieces[:-2]
+    raise CorruptRecord("1-1-100.snap", 3000, "a piece with a right checksum", "others")
+
+
+def load(engine: ReplicationEngine) -> None:
+    while engine.replicas[1].loading:
+        engine.take_effects()
+
+
+def test_damage_found_late_is_repaired_by_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = starting(broken(pieces_of_a_large_state(monkeypatch)), "n1", "n2", "n3")
+    replica = engine.replicas[1]
+
+    load(engine)
+
+    assert replica.raft.repair.lacks_state
+    assert replica.applied == 0
+    engine.handle(Ticked(10_000.0, 10_000))
+    assert "1-1-100.snap" in engine.take_effects().changes[0].why
+
+
+def test_damage_that_nobody_can_repair_ends_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = starting(broken(pieces_of_a_large_state(monkeypatch)), "n1")
+
+    with pytest.raises(CorruptRecord, match="right checksum"):
+        load(engine)
+
+
+# --- a leader's snapshot ---
+
+VOTERS = ("n1", "n2", "n3")
+
+
+def following(machine: Machine, *commands: object) -> ReplicationEngine:
+    """A node that holds these commands from leader n2, all of them committed."""
+    first = make_entry(1, 1, 1, Kind.CONFIGURATION, make_configuration(VOTERS).encode(), stamp=1)
+    entries: list[Entry] = []
+    for index, command in enumerate(commands, start=2):
+        payload = join_commands([encode_command(NO_SESSION, 0, 0, command)])
+        entries.append(make_entry(1, 1, index, Kind.COMMANDS, payload, count=1, stamp=index))
+    spec = GroupSpec(
+        RaftConfig(node_id="n1", peers=list(VOTERS)),
+        machine,
+        RecoveredGroup(HardState(1), NOTHING, [first, *entries]),
+        limits=ReplicaLimits(restore_pieces=1, apply_commands=100),
+    )
+    engine = ReplicationEngine(node="n1", groups={1: spec}, random=Random(1), now_ms=0.0)
+    engine.handle(PeerConnected("n2"))
+    engine.handle(Received("n2", 1, AppendEntries(1, EntryId(1, 1 + len(entries)), 1 + len(entries), 0)))
+    return engine
+
+
+def bring(engine: ReplicationEngine, pieces: list[bytes]) -> None:
+    """The last byte of the leader's snapshot has come."""
+    meta = SnapshotMeta(AT.term, AT.index, AT.index, make_configuration(VOTERS).encode(), 1)
+    engine.handle(ChunkStored(1, "n2", AT, 4000, complete=True, meta=meta, pieces=pieces, size_bytes=4000))
+
+
+def test_a_node_that_loads_a_leaders_snapshot_does_not_stand_for_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It could answer nobody, while others could."""
+    engine = following(SessionMachine(KeyValueMachine()))
+    replica = engine.replicas[1]
+    engine.take_effects()
+
+    bring(engine, pieces_of_a_large_state(monkeypatch))
+    engine.handle(Ticked(10_000.0, 10_000))
+    while_loading = replica.loading, replica.raft.role
+    load(engine)
+    engine.handle(Ticked(20_000.0, 20_000))
+
+    assert while_loading[0].startswith("loading, ")
+    assert while_loading[1] == "follower"
+    assert replica.raft.role == "pre-candidate"
+
+
+class OneTransaction(KeyValueMachine):
+    """A machine with a database's rule: no transaction within another."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_open = False
+
+    def open(self) -> tuple[int, int]:
+        return 0, 0
+
+    def sessions(self) -> list[tuple[bytes, bytes]]:
+        return []
+
+    def begin(self, entry: Entry) -> None:
+        assert not self.is_open
+        self.is_open = True
+
+    def commit(self, term: int, index: int, rows: object) -> None:
+        self.is_open = False
+
+    def sync(self, term: int, index: int) -> None:
+        pass
+
+    def restore_at(self, pieces: Iterator[bytes], term: int, index: int, rows: object) -> None:
+        assert not self.is_open, "a transaction within a transaction"
+        super().restore(pieces)
+
+    def close(self) -> None:
+        pass
+
+
+LONG = Batch(tuple(Put(b"%04d" % number, b"x") for number in range(3000)))
+
+
+def test_a_snapshot_that_comes_within_a_long_command_finds_no_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = OneTransaction()
+    engine = following(DurableSessionMachine(own), LONG)
+    while not own.is_open:
+        engine.take_effects()
+
+    bring(engine, pieces_of_a_large_state(monkeypatch))
+    load(engine)
+
+    assert engine.replicas[1].applied == AT.index
+    assert len(own) == 100
+
+
+def test_a_node_that_halts_within_a_long_command_is_at_rest_though_a_read_waits() -> None:
+    """It answers from no half-done state, and doesn't try to again and again."""
+    engine = following(SessionMachine(KeyValueMachine()), LONG)
+    replica = engine.replicas[1]
+    while replica.commands.unfinished_entry is None:
+        engine.take_effects()
+    replica.reads.ready.append((replica.applied, [((7, 1), encode_query(Get(b"0000")))]))
+
+    of_a_later_program = msgspec.msgpack.encode(("key-value", 99, 0, 0))
+    bring(engine, [of_a_later_program])
+    replies = [reply for _ in range(5) for reply in engine.take_effects().replies]
+
+    assert "applies nothing more" in replica.halted
+    assert not replies
+    assert not engine.has_more

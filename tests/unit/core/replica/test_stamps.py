@@ -1,0 +1,84 @@
+"""Stamps show time as it passes, whatever happens to the wall clocks of the nodes that lead."""
+
+import pytest
+
+from aegis_replication._core.replica.stamps import LEAP_MS, PATIENCE_MS, SteadyWallClock
+from aegis_replication.events import ClockLeapt
+from tests.support.engines import Engines
+
+HOUR_MS = 3_600_000
+
+
+def stamped_ms(cluster: Engines, leader: str) -> int:
+    """The time in the stamp of a command that `leader` logs now."""
+    cluster.put(leader, b"k", b"v")
+    cluster.run()
+    return cluster.replica(leader).raft.log.last_stamp >> 16
+
+
+@pytest.mark.parametrize("leap_ms", [HOUR_MS, -HOUR_MS, 50 * 365 * 24 * HOUR_MS])
+def test_a_leap_that_is_over_soon_moves_no_stamp(leap_ms: int) -> None:
+    cluster = Engines()
+    leader = cluster.elect()
+    before = stamped_ms(cluster, leader)
+
+    cluster.ahead_ms[leader] = leap_ms
+    cluster.pass_time(2_000)
+    meanwhile = stamped_ms(cluster, leader)
+    cluster.ahead_ms[leader] = 0
+    cluster.pass_time(2_000)
+
+    assert [meanwhile - before, stamped_ms(cluster, leader) - before] == [2_000, 4_000]
+
+
+def test_time_goes_on_under_a_leader_whose_clock_is_behind_the_log() -> None:
+    """The former leader was started with a wrong clock, which nothing tells from a right one."""
+    wrong = Engines().elect()
+    cluster = Engines()
+    cluster.ahead_ms[wrong] = HOUR_MS
+    assert cluster.elect() == wrong
+    stamps, times = [stamped_ms(cluster, wrong)], [cluster.now_ms]
+
+    cluster.cut.add(wrong)
+    leader = cluster.elect()
+    for pause_ms in (0, 1_000, 10, 10, 10, 3_000):
+        cluster.pass_time(pause_ms)
+        stamps.append(stamped_ms(cluster, leader))
+        times.append(cluster.now_ms)
+
+    passed = [(later - stamps[0], now - times[0]) for later, now in zip(stamps[1:], times[1:], strict=True)]
+    assert stamps[0] > HOUR_MS
+    assert passed[-1][1] > 4_000
+    delay_ms = 200  # until a follower knows an entry to be committed, and with it the time
+    assert all(0.85 * (real - delay_ms) <= shown <= real for shown, real in passed)
+
+
+def test_a_leap_that_lasts_is_followed_and_told() -> None:
+    clock, told = SteadyWallClock(), []
+
+    def pass_time(since_ms: int, ahead_ms: int) -> int:
+        """What the clock shows after a minute and a second more."""
+        for now_ms in range(since_ms, since_ms + int(PATIENCE_MS) + 1_100, 100):
+            if event := clock.tick(float(now_ms), HOUR_MS + now_ms + ahead_ms):
+                told.append((now_ms - since_ms, event))
+        return clock.ms - now_ms - HOUR_MS
+
+    shown = [pass_time(0, 0), pass_time(200_000, 5_000), pass_time(400_000, -5_000), pass_time(600_000, -4_500)]
+
+    assert shown == [0, 5_000, -5_000, -4_500]
+    assert told == [
+        (0, ClockLeapt(5_000, False)),
+        (PATIENCE_MS, ClockLeapt(5_000, True)),
+        (0, ClockLeapt(-10_000, False)),
+        (PATIENCE_MS, ClockLeapt(-10_000, True)),
+    ]
+
+
+def test_a_clock_that_is_never_at_rest_is_told_once_a_minute_and_not_followed() -> None:
+    clock, told = SteadyWallClock(), 0
+
+    for second in range(150):
+        told += clock.tick(1_000.0 * second, 1_000 * second + (second % 3) * int(2 * LEAP_MS)) is not None
+
+    assert clock.ms == 149_000
+    assert told == 3

@@ -1,0 +1,94 @@
+"""Leaders pause and freeze their shards for a backup, and confirm it only if it is of one moment."""
+
+from zlib import crc32
+
+import msgspec
+import pytest
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import SplitShard
+from aegis_replication._core.sharding import backups
+from aegis_replication.shard.backups import PAUSE_MS, Find, Pause, Read, Release, Resume
+from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+
+
+def ask(cluster, request, node="n1"):
+    return cluster.ask(node, wire.SHARD_BACKUP, 0, msgspec.msgpack.encode(request))
+
+
+@pytest.fixture
+def paused():
+    """A cluster in which n1 has paused the shard for backup 1."""
+    cluster = ShardedEngines(4, auto_rebalance=False)
+    cluster.put(b"key", b"before")
+    assert ask(cluster, Pause(1, (SHARD,)))[0] == wire.OK
+    return cluster
+
+
+def test_writes_wait_for_the_end_of_all_pauses_and_reads_do_not(paused):
+    ask(paused, Pause(2, (SHARD,)))
+    write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
+
+    assert ask(paused, Resume(1)) == (wire.OK, None)
+    paused.pass_time(100)
+    assert paused.get(b"key") == b"before"
+    assert ask(paused, Resume(2)) == (wire.OK, None)
+
+    assert paused.replies[write][0] == wire.OK
+
+
+def test_writes_go_on_when_the_client_is_gone_and_its_backup_is_void(paused):
+    write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
+
+    paused.pass_time(PAUSE_MS)
+
+    assert paused.replies[write][0] == wire.OK
+    assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 went on before all leaders had paused")
+
+
+def test_a_leader_that_is_cut_off_confirms_no_backup(paused):
+    paused.cut("n1", SHARD)
+
+    assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 has changed its leader")
+
+
+def test_a_frozen_state_outlives_writes_a_split_and_its_replica(paused, monkeypatch):
+    monkeypatch.setattr(backups, "CHUNK_BYTES", 5)
+    pieces = list(paused.engines["n1"].replicas[SHARD].machine.freeze())
+    ask(paused, Resume(1))
+    paused.put(b"key", b"after")
+    paused.manage(SplitShard(SHARD, generation=1, at=b"key"))
+    paused.rest()
+    paused.move("n1", "n4")
+
+    state, checksums = b"", []
+    while (chunk := ask(paused, Read(1, SHARD, len(state)))[1])[0]:
+        state += chunk[0]
+        checksums.append(chunk[1])
+
+    assert paused.shard_of(b"key") != SHARD
+    assert "n1" not in paused.holders()
+    assert state == b"".join(pieces)
+    assert list(filter(None, checksums)) == [crc32(piece) for piece in pieces]
+
+
+def test_a_node_keeps_few_backups_and_only_while_it_is_asked(paused, monkeypatch):
+    monkeypatch.setattr(backups, "KEPT_MS", 1000)
+    for number in range(2, backups.BACKUPS_MAX + 1):
+        ask(paused, Pause(number, (SHARD,)))
+
+    assert ask(paused, Pause(9, (SHARD,))) == (wire.DROPPED, "4 other backups are under way")
+    ask(paused, Release(1))
+    paused.pass_time(600)
+    ask(paused, Find(2))
+    paused.pass_time(600)
+
+    assert list(paused.engines["n1"].backups.running) == [2]
+
+
+def test_requests_that_do_not_fit_are_refused(paused):
+    misplaced = [Pause(1, (SHARD,)), Pause(2, (SHARD, 99)), Resume(2), Read(1, 0, 0), Read(1, SHARD, 7)]
+
+    assert {ask(paused, request)[0] for request in misplaced} == {wire.DROPPED}
+    assert {ask(paused, request)[0] for request in ("text", Pause(2, (SHARD,), 10**9))} == {wire.INVALID}
+    assert paused.engines["n1"].replicas[SHARD].commands.pauses == 1

@@ -1,0 +1,68 @@
+"""What many shards on one node share: entries are gathered under load, idle groups rest, and budgets are divided."""
+
+import pytest
+
+from aegis_replication._core.protocol import wire
+from tests.support.sharded_engines import ShardedEngines, put_body
+
+
+@pytest.fixture
+def cluster():
+    return ShardedEngines(1, 4, replication_factor=1)
+
+
+def put_at_once(cluster, count, value=b"v", prefix=b""):
+    """Return how many of `count` writes are answered before any time passes."""
+    keys = [b"%s%d" % (prefix, number) for number in range(count)]
+    numbers = [cluster.send("n1", wire.COMMAND, cluster.shard_of(key), put_body(key, value)) for key in keys]
+    cluster.run()
+    return sum(number in cluster.replies for number in numbers)
+
+
+def test_lone_calls_and_those_of_one_shard_never_wait(cluster):
+    assert [put_at_once(cluster, 1) for _ in range(20)] == [1] * 20
+    assert [put_at_once(cluster, 20, prefix=b"{tag}") for _ in range(3)] == [20] * 3
+
+
+def test_a_busy_node_gathers_small_commands_into_one_entry_for_each_shard(cluster):
+    put_at_once(cluster, 30)
+    cluster.writes.clear()
+
+    assert [put_at_once(cluster, 10) for _ in range(3)] == [0, 0, 0]
+    assert cluster.engines["n1"].deadline_ms <= cluster.now_ms + 10
+    cluster.pass_time(10, step_ms=10)
+
+    counts = [entry.count for _, write in cluster.writes for entry in write.entries]
+    assert (sum(counts), len(counts)) == (30, 4)
+
+
+def test_many_commands_or_large_ones_end_the_wait(cluster):
+    put_at_once(cluster, 30)
+
+    assert put_at_once(cluster, 200) == 200
+    assert put_at_once(cluster, 1, bytes(300_000)) == 1
+
+
+def test_a_turn_touches_no_shard_that_has_nothing_to_do(cluster):
+    cluster.pass_time(1, step_ms=1)
+
+    put_at_once(cluster, 1)
+
+    touched = [group for group, each in cluster.engines["n1"].replicas.items() if each.now_ms == cluster.now_ms]
+    assert touched == [0, cluster.shard_of(b"0")]
+
+
+def test_shards_divide_the_budgets_of_their_node(cluster):
+    own, whole = cluster.raft("n1").config, cluster.raft("n1", 0).config
+
+    assert 4 * own.snapshot_log_bytes == whole.snapshot_log_bytes
+    assert 4 * own.max_uncommitted_bytes == whole.max_uncommitted_bytes
+
+
+def test_the_heartbeats_of_all_shards_are_due_together(cluster):
+    for shard in (2, 3, 4, 5):
+        cluster.raft("n1", shard).current_role.deadline_ms += 7 * shard
+
+    cluster.pass_time(200, step_ms=1)
+
+    assert len({cluster.raft("n1", shard).deadline_ms for shard in (2, 3, 4, 5)}) == 1

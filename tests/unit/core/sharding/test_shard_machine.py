@@ -1,0 +1,36 @@
+"""A large state splits in bounded steps, into the same parts on every replica."""
+
+from random import Random
+
+import pytest
+
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.sharding.sizing import Weighing
+from aegis_replication.state_machine.commands import Put
+
+
+def restored(pieces):
+    machine = shard_machine()
+    machine.restore(pieces)
+    return machine
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_replicas_split_alike_in_the_middle_and_an_earlier_copy_stays_whole(strategy):
+    written = shard_machine()
+    for number in Random(0).sample(range(6000), 6000):
+        written.inner.handlers[Put](Put(b"%04d" % number, bytes(100)))
+    loaded, copy, items = restored(written.freeze()), written.freeze(), list(written.inner.store.items())
+    weighing = Weighing(written.inner, strategy, 0)
+    while not weighing.is_done:
+        weighing.advance()
+
+    steps = [len(list(each.inner.handlers[Split](Split(strategy, weighing.middle)))) for each in (written, loaded)]
+
+    new = restored(written.inner.split_off.first_snapshot()).inner
+    assert min(steps) > 2
+    assert 2700 < len(new) == 6000 - len(written.inner) < 3300
+    assert written.digest() == loaded.digest() == restored(loaded.freeze()).digest()
+    assert sorted([*written.inner.store.items(), *new.store.items()]) == items
+    assert list(restored(copy).inner.store.items()) == items

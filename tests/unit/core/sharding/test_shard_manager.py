@@ -1,0 +1,186 @@
+"""The cluster manager: nodes are added, drained, lost and replaced, and bad requests change nothing."""
+
+import pytest
+
+from aegis_replication._core.consensus.changes import Remove
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import SetLease, Transfer, encode_admin
+from aegis_replication._core.protocol.management import (
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetPolicy,
+    encode_management,
+)
+from aegis_replication.shard import Site
+from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+
+
+def test_a_fourth_node_gets_its_share_of_replicas_and_leaders():
+    cluster = ShardedEngines(3, 16)
+    assert sorted(cluster.leader_counts().values()) == [5, 5, 6]
+
+    cluster.join("n4")
+    cluster.until(lambda: cluster.catalog.moves)
+    cluster.rest()
+
+    assert (cluster.replica_counts(), cluster.catalog.moves) == ([12] * 4, 12)
+    assert set(cluster.leader_counts().values()) == {4}
+
+
+def test_a_lost_node_is_replaced_without_balancing_and_frees_its_replicas_when_it_returns():
+    cluster = ShardedEngines(4, 4, replace_after_ms=3000, auto_rebalance=False)
+    cluster.kill("n2")
+    cluster.pass_time(2500)
+    assert (len(cluster.overview.under_replicated), cluster.catalog.moves) == (3, 0)
+
+    cluster.until(lambda: not cluster.overview.under_replicated)
+    cluster.start("n2")
+    cluster.pass_time(1000)
+
+    assert (cluster.replica_counts(), cluster.catalog.moves) == ([4, 0, 4, 4], 3)
+    assert cluster.manage(Rebalance(is_dry_run=True))[1]["planned"]
+    assert not cluster.overview.planned
+    cluster.manage(Rebalance())
+    cluster.until(lambda: not cluster.catalog.is_rebalancing)
+    cluster.rest()
+    assert cluster.replica_counts() == [3] * 4
+
+
+def test_a_lost_node_keeps_its_places_while_no_other_can_take_them():
+    cluster = ShardedEngines(3, 2, replace_after_ms=2000)
+
+    cluster.kill("n1")
+    cluster.until(lambda: cluster.catalog.nodes["n1"].is_lost)
+    cluster.rest()
+
+    assert cluster.catalog.held_by("n1") == [2, 3]
+    assert "2 can hold replicas: add a node" in cluster.overview.notes[0]
+    cluster.join("n4")
+    cluster.until(lambda: not cluster.catalog.held_by("n1"))
+
+
+def test_half_of_the_nodes_silent_is_waited_for():
+    cluster = ShardedEngines(3, replace_after_ms=2000)
+    for name in ("n4", "n5", "n6"):
+        cluster.join(name, voter=False)
+    cluster.rest()
+
+    cluster.kill("n3", "n5", "n6")
+    cluster.pass_time(4000)
+
+    assert not any(row.is_lost for row in cluster.catalog.nodes.values())
+    assert "half of the nodes or more are silent" in cluster.overview.notes[0]
+    cluster.start("n6")
+    cluster.until(lambda: not cluster.catalog.held_by("n3"))
+    cluster.until(lambda: "n4" in cluster.raft("n1", 0).configuration.voters)
+
+
+def test_a_move_to_a_node_that_is_lost_meanwhile_is_given_up():
+    cluster = ShardedEngines(4, replace_after_ms=2000)
+    cluster.cut("n4", SHARD)
+    cluster.manage(MoveReplica(SHARD, "n3", "n4"))
+    cluster.pass_time(200)
+
+    cluster.kill("n4")
+    cluster.rest()
+
+    assert cluster.raft("n1").configuration.members == {"n1", "n2", "n3"}
+
+
+def test_a_drained_node_leads_nothing_until_it_is_called_back():
+    cluster = ShardedEngines(3, 3)
+    name = cluster.leader()
+
+    cluster.manage(SetNodeState(name, "draining"))
+    cluster.rest()
+
+    assert name not in (cluster.leader(), *cluster.leader_counts())
+    cluster.manage(SetNodeState(name, "up"))
+    cluster.rest()
+    assert (cluster.leader_counts()[name], cluster.catalog.moves) == (1, 0)
+
+
+def test_a_decommissioned_node_is_emptied_and_then_removed():
+    cluster = ShardedEngines(4, 2)
+
+    cluster.manage(SetNodeState("n2", "leaving"))
+    cluster.until(lambda: "n2" not in cluster.catalog.nodes)
+
+    assert cluster.replica_counts() == [2, 0, 2, 2]
+    assert cluster.raft("n1", 0).configuration.voters == ("n1", "n3", "n4")
+
+
+def test_a_wiped_node_of_three_gets_its_replicas_back():
+    cluster = ShardedEngines(3, 2)
+    cluster.kill("n3")
+    assert cluster.admin(Remove("n3"))[0] == wire.OK
+
+    cluster.join("n3")
+    cluster.until(lambda: cluster.catalog.moves == 2)
+
+    assert cluster.replica_counts() == [2, 2, 2]
+
+
+def test_replicas_are_spread_as_soon_as_hosts_suffice():
+    sites = {"n1": Site("a"), "n2": Site("a"), "n3": Site("b"), "n4": Site("c")}
+    cluster = ShardedEngines(3, 2, sites=sites, auto_rebalance=False)
+    assert "are on 2 hosts" in cluster.overview.notes[0]
+
+    cluster.join("n4")
+    cluster.rest()
+
+    assert (cluster.replica_counts(), cluster.overview.notes) == ([1, 1, 2, 2], ())
+
+
+def test_shards_take_the_lease_time_of_the_cluster():
+    cluster = ShardedEngines()
+
+    cluster.admin(SetLease(True))
+    cluster.pass_time(500)
+
+    assert cluster.raft("n2").configuration.lease_ms == 150
+
+
+def test_a_factor_needs_as_many_nodes():
+    status, (_, text) = ShardedEngines().manage(SetNodeState("n3", "leaving"))
+
+    assert status == wire.CHANGE_REFUSED
+    assert "replication_factor = 3 needs as many nodes, and without n3 there would be 2" in text
+
+
+@pytest.fixture(scope="module")
+def single_copies():
+    return ShardedEngines(2, 2, replication_factor=1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "group", "body", "said"),
+    [
+        (wire.MANAGE, 0, encode_management(SetNodeState("n9", "draining")), "n9 is not a node of this cluster"),
+        (wire.MANAGE, 0, encode_management(SetNodeState("n1", "draining")), "the last node that can lead shard 2"),
+        (wire.MANAGE, 0, encode_management(MoveReplica(9, "n1", "n2")), "there is no shard 9: this cluster has 2 to 3"),
+        (wire.MANAGE, 0, encode_management(MoveReplica(2, "n1", "n1")), "shard 2 is on n1"),
+        (wire.MANAGE, 0, encode_management(SetPolicy(replace_after_ms=0)), "give a second or more"),
+        (wire.MANAGE, 0, b"\xc1", "not a request about shards"),
+        (wire.ADMIN, 0, encode_admin(Remove("n2")), "aegis node decommission n2"),
+        (wire.ADMIN, 2, encode_admin(Transfer()), "aegis shard move"),
+        (wire.BACKUP, 0, b"", "SHARD_BACKUP"),
+    ],
+)
+def test_a_bad_request_is_refused_with_the_way_out(single_copies, kind, group, body, said):
+    before = single_copies.catalog
+
+    status, detail = single_copies.ask_leader(kind, group, body)
+
+    assert status in (wire.INVALID, wire.CHANGE_REFUSED)
+    assert said in str(detail)
+    assert single_copies.catalog == before
+
+
+def test_a_shard_takes_no_key_of_another_shard_and_no_request_by_another_map(single_copies):
+    own = single_copies.shard_of(b"key")
+    (other,) = {2, 3} - {own}
+
+    assert f"belongs to shard {own}" in single_copies.ask_leader(wire.COMMAND, other, put_body(b"key", b""))[1]
+    assert single_copies.ask_leader(wire.COMMAND, own, put_body(b"key", b"", generation=2))[0] == wire.MOVED

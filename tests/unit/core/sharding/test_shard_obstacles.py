@@ -1,0 +1,129 @@
+"""The cluster manager when something is in the way: full disks, silent or drained nodes, and single copies."""
+
+from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication._core.protocol.management import MoveReplica, SetNodeState
+from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.sharding import decisions
+from tests.support.sharded_engines import SHARD, ShardedEngines
+
+
+def fill_disk(cluster, name, room_bytes=1_000_000):
+    cluster.engines[name].handle(RoomChanged(room_bytes, "the disk is full"))
+    cluster.pass_time(400)
+
+
+def test_an_empty_directory_takes_no_place_of_a_learner_with_the_only_copy():
+    cluster = ShardedEngines(1, replication_factor=1)
+    cluster.put(b"key", b"value")
+    cluster.join("n2", voter=False)
+    cluster.rest()
+    cluster.move("n1", "n2")
+    cluster.kill("n2")
+
+    status, _ = cluster.admin(AddLearner("n2", incarnation=999))
+    cluster.pass_time(2000)
+    notes = cluster.overview.notes
+    cluster.start("n2")
+    cluster.admin(AddLearner("n2", incarnation=cluster.disks["n2"].identity.incarnation))
+    cluster.pass_time(1000)
+
+    assert cluster.holders() == ["n2"]
+    assert (status, cluster.get(b"key")) == (wire.CHANGE_REFUSED, b"value")
+    assert notes[0] == "1 of 1 shards have no majority, and can't be repaired or moved: start n2"
+
+
+def test_a_drained_node_hands_over_although_the_wanted_leader_is_down():
+    cluster = ShardedEngines()
+    cluster.kill("n1")
+    cluster.until(lambda: cluster.leader(SHARD))
+    name = cluster.leader(SHARD)
+
+    cluster.manage(SetNodeState(name, "draining"))
+
+    cluster.until(lambda: cluster.leader(SHARD) not in (name, None))
+
+
+def test_a_drained_node_is_given_no_only_copy():
+    cluster = ShardedEngines(3, 2, replication_factor=1)
+    cluster.manage(SetNodeState("n3", "draining"))
+
+    cluster.manage(SetNodeState("n2", "leaving"))
+    cluster.rest()
+
+    assert cluster.leader_counts() == {"n1": 2}
+
+
+def test_a_full_node_is_not_asked_to_lead():
+    cluster = ShardedEngines()
+    cluster.admin(Transfer("n3"))
+    fill_disk(cluster, "n1")
+
+    cluster.manage(SetNodeState("n3", "draining"))
+    cluster.rest()
+
+    assert (cluster.leader(), cluster.leader(SHARD)) == ("n2", "n2")
+    assert "the disk of n1 is full" in cluster.overview.notes[0]
+
+
+def test_a_move_to_a_disk_that_fills_can_be_taken_back():
+    cluster = ShardedEngines(4)
+    cluster.cut("n4", SHARD)
+    cluster.manage(MoveReplica(SHARD, "n3", "n4"))
+    fill_disk(cluster, "n4")
+
+    cluster.move("n4", "n3")
+
+    assert cluster.holders() == ["n1", "n2", "n3"]
+
+
+def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
+    cluster = ShardedEngines(4)
+    fill_disk(cluster, "n3", room_bytes=0)
+
+    cluster.manage(SetNodeState("n3", "leaving"))
+
+    cluster.until(lambda: "n3" not in cluster.catalog.nodes)
+
+
+def test_a_learner_with_room_takes_the_vote_of_a_removed_node():
+    cluster = ShardedEngines()
+    for name in ("n4", "n5"):
+        cluster.join(name, voter=False)
+    cluster.rest()
+    fill_disk(cluster, "n4", room_bytes=0)
+
+    cluster.admin(Remove("n3"))
+
+    cluster.until(lambda: cluster.raft("n1", 0).configuration.voters == ("n1", "n2", "n5"))
+
+
+def test_an_idle_manager_makes_no_plans(monkeypatch):
+    cluster = ShardedEngines()
+    monkeypatch.delattr(decisions, "plan")
+
+    cluster.pass_time(1000)
+
+    assert cluster.overview.is_at_rest
+
+
+def test_two_holders_of_a_shard_are_not_replaced_at_once():
+    cluster = ShardedEngines()
+    assert cluster.admin(Replace("n2", "n4"))[0] == wire.OK
+
+    assert "shard 2 (on n1, n2, n3) would have no majority" in str(cluster.admin(Replace("n3", "n5")))
+
+
+def test_a_shard_whose_voters_all_decline_to_lead_comes_to_rest():
+    cluster = ShardedEngines()
+    cluster.cut("n1", SHARD)
+    for name in ("n3", "n2"):
+        fill_disk(cluster, name)
+    cluster.until(lambda: cluster.leader(SHARD) in ("n2", "n3"))
+    fill_disk(cluster, "n1")
+
+    cluster.heal()
+    cluster.rest()
+
+    assert cluster.leader(SHARD) != "n1"

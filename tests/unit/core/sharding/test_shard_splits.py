@@ -1,0 +1,314 @@
+"""A split loses no key and misplaces no request, whichever node lags, restarts or leaves meanwhile."""
+
+import pytest
+
+from aegis_replication._core.consensus.changes import Remove
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import MoveReplica, SetPolicy, SplitShard
+from aegis_replication._core.replica.effects import SaveSnapshot
+from aegis_replication._core.replica.events import Received, SnapshotFailed, SnapshotSaved
+from aegis_replication._core.sharding import splits
+from aegis_replication._core.sharding.shard_machine import Release, Split
+from aegis_replication.state_machine.commands import Get, encode_command, encode_query
+from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+
+NEW = 3
+
+
+def filled(nodes=3, **settings):
+    cluster = ShardedEngines(nodes, strategy="range", auto_rebalance=False, **settings)
+    cluster.put(b"a", b"left")
+    cluster.put(b"z", b"right")
+    return cluster
+
+
+def order(cluster):
+    assert cluster.manage(SplitShard(SHARD, 1, b"m"))[0] == wire.OK
+    cluster.pass_time(50)
+
+
+def order_uncommitted(cluster):
+    """Let n1 append the split and send it, and lose the answers."""
+    cluster.drops = lambda source, target, group, message: group == SHARD and isinstance(message, AppendReply)
+    order(cluster)
+    assert cluster.raft("n1").log.uncommitted_bytes
+
+
+def order_unsaved(cluster):
+    """Let the shard split, while no disk writes the new shard's first snapshot."""
+    cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == NEW
+    order(cluster)
+    cluster.pass_time(700)
+    cluster.holds = lambda name, request: False
+
+
+def state(cluster, name, shard=SHARD):
+    return cluster.engines[name].replicas[shard].state
+
+
+def compact(cluster, *names):
+    """Have the first shard take a snapshot, and forget its log."""
+    for name in names:
+        engine = cluster.engines[name]
+        replica = engine._replica(SHARD)
+        replica.raft.set_config(replica.raft.config.replace(trailing_entries=0))
+        replica.snapshot_flow.save(engine._effects)
+    cluster.run()
+
+
+def restart(cluster, *names):
+    cluster.kill(*names)
+    for name in names:
+        cluster.start(name)
+
+
+def assert_is_split(cluster):
+    cluster.rest()
+    assert (cluster.get(b"a"), cluster.get(b"z"), cluster.shard_of(b"z")) == (b"left", b"right", NEW)
+    for shard in (SHARD, NEW):
+        replicas = [cluster.engines[name].replicas[shard] for name in cluster.holders(shard)]
+        assert len({replica.machine.digest() for replica in replicas}) == 1
+        assert {(len(replica.state), replica.state.split_off) for replica in replicas} == {(1, None)}
+
+
+# --- requests that cross a split ---
+
+
+def test_commands_that_wait_are_sent_on_at_a_split():
+    cluster = filled()
+    order_uncommitted(cluster)
+    number = cluster.send("n1", wire.COMMAND, SHARD, put_body(b"z", b"late"))
+    cluster.run()
+
+    cluster.heal()
+
+    assert_is_split(cluster)
+    assert cluster.replies[number][0] == wire.DROPPED
+    assert cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"late"))[0] == wire.OUTDATED
+    assert cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"late", 2))[0] == wire.INVALID
+
+
+def test_a_new_leader_appends_nothing_behind_an_unapplied_split():
+    cluster = filled()
+    order_uncommitted(cluster)
+    cluster.kill("n1")
+    cluster.until(lambda: cluster.leader(SHARD))
+
+    number = cluster.send(cluster.leader(SHARD), wire.COMMAND, SHARD, put_body(b"z", b"late"))
+    cluster.run()
+    cluster.heal()
+
+    assert_is_split(cluster)
+    assert cluster.replies[number][0] == wire.DROPPED
+
+
+def test_a_read_is_checked_when_it_is_served():
+    cluster = filled()
+    order_uncommitted(cluster)
+    generation, query = wire.GENERATION.pack(1), encode_query(Get(b"z"))
+    at_leader = cluster.send("n1", wire.QUERY, SHARD, generation + query)
+    at_follower = cluster.send("n2", wire.READ, SHARD, generation + wire.encode_read(0, query))
+    cluster.run()
+
+    cluster.heal()
+    cluster.rest()
+
+    assert (wire.OK, None) not in (cluster.replies[at_leader], cluster.replies[at_follower])
+    assert cluster.ask("n1", wire.QUERY, SHARD, generation + query)[0] == wire.OUTDATED
+
+
+def test_versions_go_on_in_the_new_shard():
+    cluster = filled()
+    _, before = cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"1"))
+
+    cluster.split(b"m")
+
+    assert cluster.ask_leader(wire.COMMAND, NEW, put_body(b"z", b"2", 2)) == (wire.OK, before + 1)
+
+
+# --- the keys that change hands ---
+
+
+def test_no_snapshot_before_the_heir_is_on_disk():
+    """That is, no snapshot without the heir's keys: until then they are part of each one."""
+    cluster = filled()
+    order_unsaved(cluster)
+
+    compact(cluster, *cluster.founders)
+    restart(cluster, *cluster.founders)
+
+    assert all(state(cluster, name).split_off for name in cluster.founders)
+    assert_is_split(cluster)
+
+
+@pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3)])
+def test_from_format_3_on_a_new_shard_inherits_the_format_although_a_founder_is_down(parent, first):
+    cluster = filled(format_highest=parent)
+    cluster.kill("n3")
+
+    cluster.split(b"m")
+
+    assert cluster.raft("n1").configuration.format == parent
+    assert [cluster.raft(name, NEW).configuration.format for name in ("n1", "n2")] == [first, first]
+
+
+def test_a_first_snapshot_that_fails_is_written_again():
+    cluster = filled()
+    order_unsaved(cluster)
+
+    assert [request.is_urgent for request in cluster.held] == [True] * 3
+    for engine in cluster.engines.values():
+        engine.handle(SnapshotFailed(NEW))
+
+    assert_is_split(cluster)
+
+
+def test_the_released_keys_leave_a_disk_that_was_busy_at_the_release():
+    cluster = filled(1, replication_factor=1)
+    cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
+    compact(cluster, "n1")
+    cluster.split(b"m")
+
+    cluster.engines["n1"].handle(SnapshotSaved(SHARD, cluster.held.pop().meta, 100))
+    cluster.pass_time(100)
+
+    assert [b"right" in b"".join(request.pieces) for request in cluster.held] == [False]
+
+
+def test_a_replayed_split_brings_nothing_back():
+    cluster = filled(4)
+    cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
+    cluster.split(b"m")
+    replayed = cluster.catalog.revision
+    cluster.manage(MoveReplica(NEW, "n3", "n4"))
+    cluster.rest()
+    cluster.writes.clear()
+
+    cluster.drops = lambda source, target, group, message: (target, group) == ("n3", 0)
+    restart(cluster, "n3")
+    cluster.engines["n3"].handle(Received(cluster.leader(), 0, heartbeat(cluster, committed=replayed)))
+    cluster.pass_time(700)
+
+    assert state(cluster, "n3").generation == 2
+    assert not [write for name, write in cluster.writes if (name, write.group) == ("n3", NEW)]
+
+
+def heartbeat(cluster, committed):
+    """Return a late message of the catalog's leader."""
+    raft = cluster.raft(cluster.leader(), 0)
+    return AppendEntries(raft.term, raft.log.last, committed, 0)
+
+
+def test_a_replica_that_missed_the_split_gets_the_heir():
+    cluster = filled()
+    cluster.kill("n3")
+    cluster.split(b"m")
+    compact(cluster, "n1", "n2")
+
+    cluster.start("n3")
+    cluster.pass_time(1000)
+
+    assert_is_split(cluster)
+    assert cluster.holders(NEW) == cluster.founders
+
+
+def test_a_cut_split_leaves_the_range_whole():
+    cluster = filled()
+    cluster.holds = lambda name, request: name != "n1" and isinstance(request, SaveSnapshot)  # only n1 sees the order
+    cluster.cut("n1", SHARD)
+    order(cluster)
+    appended = cluster.raft("n1").log.last
+
+    cluster.kill("n1")
+    cluster.put(b"y", b"later")
+    cluster.heal()
+    cluster.start("n1")
+    cluster.until(lambda: len(state(cluster, "n1")) == 3)
+
+    assert cluster.raft("n1").log.term_at(appended.index) > appended.term
+    assert (cluster.get(b"z"), len(cluster.catalog.shards), state(cluster, "n1").generation) == (b"right", 1, 1)
+
+
+def test_a_move_waits_until_the_heir_is_settled():
+    cluster = filled(2, replication_factor=1)
+    order_unsaved(cluster)
+
+    assert cluster.manage(MoveReplica(SHARD, "n1", "n2"))[0] == wire.OK
+    cluster.pass_time(1500)
+
+    assert "n1" in cluster.holders(SHARD)
+    restart(cluster, "n1")
+    assert_is_split(cluster)
+    assert cluster.holders(SHARD) == ["n2"]
+
+
+def test_a_node_that_is_wiped_amid_a_split_gets_both_shards_anew():
+    cluster = filled()
+    order_unsaved(cluster)
+
+    cluster.kill("n3")
+    assert cluster.admin(Remove("n3"))[0] == wire.OK
+    cluster.join("n3")
+    restart(cluster, "n1", "n2")
+
+    assert_is_split(cluster)
+    assert cluster.holders(SHARD) == cluster.holders(NEW) == cluster.founders
+
+
+# --- by size, and what is refused ---
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
+    cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=0)
+    keys = [b"{%02d}%d" % (tag, number) for tag in range(16) for number in range(2)]
+    for key in keys:
+        cluster.put(key, key * 19)
+
+    cluster.manage(SetPolicy(split_bytes=1024))
+    cluster.until(lambda: cluster.catalog.splits == 3)
+    cluster.rest()
+
+    assert [row.keys for row in cluster.overview.shards] == [8] * 4
+    assert [cluster.get(key) for key in keys] == [key * 19 for key in keys]
+
+
+@pytest.mark.parametrize(("strategy", "keys"), [("range", [b"large"]), ("hash", [b"{tag}1", b"{tag}2"])])
+def test_what_cannot_be_split_is_left(strategy, keys):
+    cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=1024)
+    for key in keys:
+        cluster.put(key, bytes(5000))
+
+    cluster.manage(SplitShard(SHARD, 1))
+    cluster.rest()
+    before = cluster.catalog
+    cluster.put(b"crumb", b"")
+    cluster.put(keys[0], bytes(5000))
+    cluster.pass_time(1000)
+
+    assert (cluster.catalog, before.splits, before.placements[SHARD].split) == (before, 0, None)
+
+
+def test_a_bad_or_repeated_order_changes_nothing(monkeypatch):
+    cluster = filled(1, replication_factor=1)
+    cluster.split(b"m")
+    before = cluster.catalog
+    monkeypatch.setattr(splits, "SHARDS_MAX", 2)
+
+    for request, said in (
+        (SplitShard(SHARD, 2, b"x"), "outside the range of shard 2: split shard 3"),
+        (SplitShard(NEW, 2, b"m"), "shard 3 begins at key"),
+        (SplitShard(SHARD, 2, b""), "shard 2 begins at key"),
+        (SplitShard(SHARD, 2, b"b" * 1025), "at most its first 1,024"),
+        (SplitShard(9, 1), "there is no shard 9"),
+        (SplitShard(SHARD, 2, b"b"), "at most 2 shards"),
+        (SetPolicy(split_bytes=5), "give 1 KiB"),
+    ):
+        assert said in str(cluster.manage(request)[1])
+    for command in (Split("range", b"b"), Release()):
+        body = wire.GENERATION.pack(2) + encode_command(b"", 0, 0, command)
+        assert "only a shard's leader" in cluster.ask_leader(wire.COMMAND, SHARD, body)[1]
+
+    assert cluster.manage(SplitShard(SHARD, 1))[0] == wire.OK
+    assert cluster.catalog == before

@@ -1,0 +1,434 @@
+"""Transactions over shards from the real client to real engines: commits, lost messages, waits and settling."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_replication._client.transactions import commits
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions import lock_waits
+from aegis_replication._core.transactions.commands import Commit, Decide, Prepare, Resolve, transaction_id
+from aegis_replication._server.node.probes import lock_status
+from aegis_replication.errors import (
+    Conflict,
+    InvalidArgument,
+    InvalidCommand,
+    LimitExceeded,
+    NotAnInteger,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
+from aegis_replication.shard.reports import Settle
+from aegis_replication.state_machine._user.member_programs import describe_commands
+from aegis_replication.state_machine.commands import Batch, DeleteRange, Put, encode_command
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
+from aegis_replication.transaction import TransactionCoordinator, Write
+from tests.support.engine_clients import story
+
+
+async def values(db, *keys, **options):
+    return [item and item.value for item in await db.get_many(keys, **options)]
+
+
+async def begun(work):
+    """Return a task that has come as far as it can within a moment."""
+    task = asyncio.ensure_future(work)
+    await asyncio.sleep(0.1)
+    return task
+
+
+def add(db, *keys, **options):
+    batch = db.batch()
+    for key in keys:
+        batch.increment(key)
+    return batch.commit(**options)
+
+
+async def die_before(cluster, kind):
+    """Let a client add 1 to a and c, and die before its command of this kind arrives."""
+    cluster.delays, db = (kind,), cluster.client()
+    work = await begun(add(db, cluster.a, cluster.c))
+    db._exchange.close()
+    await asyncio.gather(work, return_exceptions=True)
+    cluster.delays = ()
+
+
+async def unsettled(db):
+    return (await db.unsettled_transactions()).transactions
+
+
+def forget_sessions(cluster, shard):
+    for engine in cluster.engines.values():
+        engine.replicas[shard].machine._sessions.clear()
+
+
+# --- what callers see ---
+
+
+@story
+async def test_a_batch_over_shards_answers_as_one_shard_would(cluster, db):
+    a, b, c = cluster.a, cluster.b, cluster.c
+    await add(db, *(cluster.key_in(shard, b"old/") for shard in (2, 3, 4)))
+
+    done = await db.batch().require(b, expect_version=0).increment(c, 5).delete_prefix("old/").put(a, "x").commit()
+    failed = await db.batch().require(c, expect="5").require(a, expect="y").put(b, "1").commit()
+    with pytest.raises(NotAnInteger):
+        await add(db, a, b, c)
+
+    assert done.results == (5, 3, (await db.get(a)).version)
+    assert (failed.succeeded, failed.failed) == (False, 1)
+    assert (await values(db, a, b, c), await db.count()) == ([b"x", None, b"5"], 2)
+
+
+@story
+async def test_a_conflict_in_any_shard_writes_nothing(cluster, db):
+    keys = cluster.a, cluster.b, cluster.c
+    for changed in keys:
+        tx = db.transaction()
+        for key in keys:
+            await tx.increment(key, 100)
+        await db.increment(changed)
+
+        with pytest.raises(Conflict) as raised:
+            await tx.commit()
+
+        assert raised.value.key == changed
+    assert await values(db, *keys) == [b"1"] * 3
+
+
+@story
+async def test_a_coordinator_commits_on_several_shards_and_closing_leaves_nothing(cluster, db):
+    async with cluster.client() as other:
+        tx = await TransactionCoordinator(other).begin()
+        await tx.execute_on_shard(2, Write(cluster.a, "1"))
+        await tx.execute_on_shard(3, Write(cluster.b, "2"))
+        await tx.commit()
+
+    assert not await unsettled(db)
+    assert await values(db, cluster.a, cluster.b) == [b"1", b"2"]
+
+
+@story
+async def test_batches_on_the_same_keys_wait_in_no_circle(cluster, db):
+    a, b, c = cluster.a, cluster.b, cluster.c
+
+    await asyncio.gather(*(add(cluster.client(), *keys) for keys in [(a, b, c), (c, b), (b, a), (a, c)] * 3))
+
+    assert await values(db, a, b, c) == [b"9"] * 3
+    assert not any(cluster.replica(shard).waits.votes["abandoned"] for shard in (3, 4))
+
+
+@story
+async def test_level_one_waits_for_no_lock_and_level_all_for_every_shard(cluster, db):
+    cluster.delays = (Resolve,)
+    work = await begun(add(db, cluster.a, cluster.c, consistency="all"))
+
+    assert await values(db, cluster.a, consistency="one") == [None]
+    assert not work.done()
+    cluster.deliver()
+    await work
+    assert await values(db, cluster.a, consistency="one") == [b"1"]
+
+
+@story
+async def test_a_bad_batch_is_named_and_leaves_no_lock(cluster, db):
+    with pytest.raises(InvalidCommand, match="can't have a limit"):
+        await db.write_batch([DeleteRange(b"", None, 5)])
+    with pytest.raises(InvalidCommand, match="no condition or operation"):
+        await db.write_batch(["put"])
+    for size in (2**20 + 1, 2**22):
+        with pytest.raises(LimitExceeded):
+            await db.batch().put(cluster.a, "1").put(cluster.c, bytes(size)).commit()
+
+    assert await values(db, cluster.a, timeout=0.2) == [None]
+
+
+@story
+async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
+    session, part = bytes(16), Batch(())
+    for name, command in (
+        (b"", Prepare(transaction_id(4, session, 1), part)),
+        (session, Prepare(transaction_id(2, session, 1), part)),
+        (session, Prepare(transaction_id(4, session, 1), Batch((Put(cluster.a, b""),)))),
+        (session, Prepare(b"short", part)),
+        (session, Commit(transaction_id(3, session, 2), part, (2,))),
+        (session, Commit(transaction_id(3, session, 1), part, (1,))),
+        (b"", Decide(((transaction_id(4, session, 1), 2),))),
+    ):
+        body = wire.GENERATION.pack(1) + encode_command(name, 1, 1, command)
+
+        assert cluster.ask_leader(wire.COMMAND, 3, body)[0] == wire.INVALID, command
+    unknown_anchor = encode_command(session, 1, 1, Prepare(transaction_id(99, session, 1), part))
+    assert cluster.ask_leader(wire.COMMAND, 3, wire.GENERATION.pack(1) + unknown_anchor)[0] == wire.REFUSED
+
+
+@story
+async def test_no_transaction_before_all_members_know_it(cluster, db):
+    leader = cluster.replica(2)
+    older = describe_commands(SessionMachine(KeyValueMachine()))
+    leader.on_introduction("n2", replace(leader.raft.introductions["n2"], commands=older))
+
+    with pytest.raises(InvalidCommand, match="n2 runs a program whose key-value has no command Prepare"):
+        await add(db, cluster.a, cluster.c)
+
+    assert await db.increment(cluster.a) == 1
+
+
+# --- lost and late messages ---
+
+
+@story
+async def test_silence_is_no_abort(cluster, db):
+    cluster.mutes = (Commit,)
+
+    with pytest.raises(OutcomeUnknown):
+        await add(db, cluster.a, cluster.c, timeout=0.2)
+
+    assert await values(db, cluster.a, cluster.c) == [b"1", b"1"]
+
+
+@story
+async def test_only_the_number_answers_the_caller(cluster, db):
+    cluster.mutes, cluster.delays = (Commit,), (Batch,)
+    with pytest.raises(OutcomeUnknown) as raised:
+        await add(db, cluster.a, cluster.c, timeout=0.2)
+    await asyncio.sleep(0.3)
+    assert not await unsettled(db)
+
+    cluster.deliver()
+    settled = await raised.value.settle()
+
+    assert (settled.is_applied, settled.result.results) == (True, (1, 1))
+
+
+@story
+async def test_a_commit_that_was_settled_as_lost_stays_lost(cluster, db):
+    cluster.delays = (Commit,)
+    with pytest.raises(OutcomeUnknown) as raised:
+        await add(db, cluster.a, cluster.c, timeout=0.2)
+
+    assert not await raised.value.settle()
+    cluster.deliver()
+
+    assert await values(db, cluster.a, cluster.c) == [None, None]
+
+
+@story
+async def test_a_vote_that_does_not_come_leaves_no_doubt(cluster, db):
+    cluster.mutes = (Prepare,)
+
+    with pytest.raises(Unavailable, match=r"shard 2 didn't vote .* nothing was written"):
+        await add(db, cluster.a, cluster.c, timeout=0.2)
+
+    assert await values(db, cluster.a, cluster.c, timeout=0.2) == [None, None]
+
+
+@story
+async def test_a_commit_keeps_its_number(cluster, db):
+    cluster.delays = (Commit,)
+    work = await begun(add(db, cluster.a, cluster.c))
+    forget_sessions(cluster, 4)
+    assert await values(db, cluster.a) == [None]
+
+    cluster.deliver()
+
+    assert await work
+    assert await values(db, cluster.a, cluster.c) == [b"1", b"1"]
+
+
+@story
+async def test_a_slow_transaction_is_aborted_and_gets_more_time(cluster, db):
+    cluster.delays = (Commit,)
+    work = await begun(add(db, cluster.a, cluster.c))
+    assert await db.increment(cluster.a) == 1
+
+    cluster.deliver()
+
+    assert (await work).results == (2, 1)
+    assert [each.patience_ms for each in cluster.commands if isinstance(each, Prepare)] == [1000, 2000]
+
+
+@story
+async def test_a_slow_transaction_holds_up_no_plain_write(cluster, db):
+    cluster.delays = (Prepare,)
+    work = await begun(add(db, cluster.a, cluster.c))
+
+    await asyncio.gather(*(db.increment(cluster.c, timeout=1.0) for _ in range(WINDOW + 1)))
+
+    cluster.deliver()
+    assert (await work).results == (1, WINDOW + 2)
+
+
+@story
+async def test_commits_beyond_the_limit_wait_before_they_lock(cluster, db):
+    cluster.delays = (Prepare,)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(commits, "COMMITS_MAX", 1)
+        first = await begun(add(db, cluster.a, cluster.c))
+    second = await begun(add(db, cluster.b, cluster.c))
+
+    with pytest.raises(Overloaded):
+        await add(db, cluster.b, cluster.c, timeout=0.1)
+    first.cancel()
+    cluster.delays = ()
+
+    assert (await second).results == (1, 1)
+
+
+# --- settling ---
+
+
+@story
+async def test_leaders_settle_what_nobody_meets(cluster, db):
+    for kind, state, value in ((Commit, "prepared", None), (Resolve, "committed", b"1")):
+        await die_before(cluster, kind)
+        [found] = await unsettled(db)
+
+        await asyncio.sleep(1.7)
+
+        assert (found.state, found.anchor, found.shards, found.keys) == (state, 4, (2,), (cluster.a,))
+        assert not await unsettled(db)
+        assert await values(db, cluster.a, cluster.c) == [value, value]
+
+
+@story
+async def test_a_lost_transaction_is_settled_once_per_client(cluster, db):
+    """The leader settles it once for all of them."""
+    await die_before(cluster, Commit)
+    before = cluster.replica(4).proposals.proposed
+
+    await asyncio.gather(*(cluster.client().increment(cluster.a, timeout=1.2) for _ in range(10)))
+
+    assert cluster.replica(4).proposals.proposed == before + 1
+
+
+@story
+async def test_a_dead_clients_queued_prepares_lock_nothing(cluster, db):
+    cluster.delays, dying = (Commit,), cluster.client()
+    work = await begun(asyncio.gather(*(add(dying, cluster.a, cluster.c) for _ in range(5)), return_exceptions=True))
+    dying._exchange.close()
+    await work
+
+    await asyncio.sleep(1.2)
+
+    assert not await unsettled(db)
+
+
+@story
+async def test_an_operator_resolves_as_the_anchor_says(cluster, db):
+    for kind, is_committed in ((Commit, False), (Resolve, True)):
+        await die_before(cluster, kind)
+        [found] = await unsettled(db)
+
+        assert await db.resolve_transaction(found.id) is is_committed
+        assert await db.resolve_transaction(found.id) is None
+    with pytest.raises(InvalidArgument, match="not the id of a transaction"):
+        await db.resolve_transaction("4-abc-1")
+
+
+@story
+async def test_locks_move_with_their_shard(cluster, db):
+    await die_before(cluster, Resolve)
+    cluster.drops = lambda source, target, group, message: isinstance(message, Settle)
+    cluster.join("n4")
+    cluster.rest()
+    if "n4" not in cluster.holders():
+        cluster.move("n1", "n4")
+    assert cluster.engines["n4"].replicas[2].waits.intents.prepared
+
+    cluster.heal()
+
+    assert await values(db, cluster.a, cluster.c) == [b"1", b"1"]
+
+
+@story
+async def test_status_names_what_a_lock_waits_for(cluster, db):
+    await die_before(cluster, Commit)
+    cluster.drops = lambda source, target, group, message: group == 4
+
+    with pytest.raises(Unavailable, match=r"locked by transaction 4-.* which shard 4 has to decide"):
+        await db.put(cluster.a, "1", timeout=2.5)
+    status, found = lock_status(cluster.replica(2).waits), await db.unsettled_transactions(timeout=0.2)
+
+    assert (status["waits_for_shard"], status["oldest_lock"]) == (4, found.transactions[0].id)
+    assert status["oldest_lock_ms"] > 2000
+    assert (found.transactions[0].state, list(found.silent_shards)) == ("unknown", [4])
+    cluster.heal()
+    assert await db.increment(cluster.a) == 1
+
+
+# --- waiting ---
+
+
+@story
+async def test_a_read_that_waited_shows_the_new_value(cluster, db):
+    for value in (b"1", b"2"):
+        await db.set_lease(value == b"2")
+        await asyncio.sleep(0.4)
+        await die_before(cluster, Resolve)
+        reads = await begun(asyncio.gather(values(db, cluster.a), values(db, cluster.a, replica="any")))
+        await add(db, cluster.key_in(2, b"other"), cluster.b)
+        await asyncio.sleep(0.2)
+
+        cluster.deliver()
+
+        assert await reads == [[value], [value]]
+    assert wire.REFUSED not in cluster.statuses
+
+
+@story
+async def test_who_waits_for_a_lock_is_told_when_the_leader_goes(cluster, db):
+    await die_before(cluster, Resolve)
+    work, leader = await begun(asyncio.gather(db.increment(cluster.a), db.count())), cluster.replica(2)
+    assert len(leader.waits.waiters) == 2
+    cluster.statuses.clear()
+
+    leader.hand_over()
+    await asyncio.sleep(0.1)
+
+    assert cluster.statuses[:2] == [wire.NOT_LEADER] * 2
+    assert await work == [2, 2]
+
+
+@story
+async def test_what_waits_in_a_leader_is_bounded(cluster, db):
+    await die_before(cluster, Resolve)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(lock_waits, "WAITERS_MAX", 2)
+        work = await begun(asyncio.gather(*(db.increment(cluster.a) for _ in range(4))))
+
+    assert len(cluster.replica(2).waits.waiters) == 2
+    cluster.deliver()
+    assert sorted(await work) == [2, 3, 4, 5]
+
+
+@story
+async def test_a_plain_write_gets_its_turn(cluster, db):
+    """Readers share a lock, so a stream of them would never leave the key free."""
+    reader = db.batch().require(cluster.a, expect_version=0).increment(cluster.c)
+    cluster.delays = (Commit,)
+    first = await begun(reader.commit())
+    write = await begun(db.put(cluster.a, "1"))
+    second = await begun(reader.commit())
+
+    cluster.deliver()
+
+    assert [bool(await each) for each in (first, write, second)] == [True, True, False]
+
+
+@story
+async def test_a_scan_gets_its_turn(cluster, db):
+    await die_before(cluster, Resolve)
+    count, [resolve] = await begun(db.count()), cluster.delayed
+    cluster.delays = (Commit,)
+    later = await begun(add(db, cluster.key_in(2, b"other"), cluster.b))
+
+    cluster.on_request(*resolve)
+
+    assert await asyncio.wait_for(count, 0.1) == 2
+    cluster.deliver()
+    assert await later

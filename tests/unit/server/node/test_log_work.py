@@ -1,0 +1,145 @@
+"""A node writes its log in order, and sleeps while a flush is under way beside the event loop."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from aegis_replication._server.node import log_work as log_work_module
+from aegis_replication._server.node.log_work import LogWork
+from aegis_replication.errors import DiskFailed
+from aegis_replication.log import LogWrite
+from aegis_replication.storage.backlog import Backlog
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.flush import Done, Flusher
+from aegis_replication.storage.memory import MemoryStorage
+
+
+class SlowDisk:
+    """Flushes go aside and end when the test says so."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.waiting: list[Done] = []
+        monkeypatch.setattr(Flusher, "is_inline", property(lambda flusher: False))
+        monkeypatch.setattr(Flusher, "start", lambda flusher, done: self.waiting.append(done))
+
+    def end_flush(self, error: DiskFailed | None = None) -> None:
+        self.waiting.pop(0)(error)
+
+
+class FullOnce(Backlog):
+    """The first write finds no room."""
+
+    def write(self, writes: Sequence[LogWrite]) -> bool:
+        self._waiting.append(writes)
+        return False
+
+
+def log_work(
+    flushed: list[Sequence[LogWrite]], failed: list[BaseException], storage: MemoryStorage | None = None
+) -> LogWork:
+    storage = storage or MemoryStorage(Identity("tests", "n1", 1))
+    loop = asyncio.get_running_loop()
+    return LogWork(
+        storage,
+        loop,
+        quiet_ms=0.0,
+        stall_ms=150.0,
+        on_flushed=flushed.append,
+        on_failed=failed.append,
+        on_room=lambda event: None,
+    )
+
+
+async def test_nothing_is_due_while_a_flush_goes_on_aside(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A timer would find nothing to do and be set for the past again: the loop would spin until the flush ends."""
+    disk = SlowDisk(monkeypatch)
+    work = log_work([], [])
+
+    work.write([LogWrite(1, 1)])
+    during = work.mark_due
+    disk.end_flush()
+    after = work.mark_due
+
+    assert during == float("inf")
+    assert after < float("inf")
+
+
+async def test_what_was_written_during_a_flush_is_flushed_next_and_told_in_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    disk, flushed = SlowDisk(monkeypatch), list[Any]()
+    work = log_work(flushed, [])
+    first, second, third = (LogWrite(1, number) for number in (1, 2, 3))
+
+    for write in (first, second, third):
+        assert work.write([write]) is False
+    disk.end_flush()
+    told = [*flushed]
+    disk.end_flush()
+
+    assert told == [[first]]
+    assert flushed == [[first], [second, third]]
+
+
+async def test_maintenance_resumes_when_a_background_flush_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, steps = SlowDisk(monkeypatch), list[MemoryStorage]()
+    work = log_work([], [])
+    work.write([LogWrite(1, 1)])
+    await asyncio.sleep(0)
+    monkeypatch.setattr(MemoryStorage, "maintain", lambda storage: steps.append(storage))
+
+    disk.end_flush()
+    await asyncio.sleep(0)
+
+    assert len(steps) == 1
+
+
+async def test_a_flush_that_fails_is_told_once_and_as_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, flushed, failed = SlowDisk(monkeypatch), list[Any](), list[BaseException]()
+    work = log_work(flushed, failed)
+
+    work.write([LogWrite(1, 1)])
+    disk.end_flush(DiskFailed("no"))
+
+    assert flushed == []
+    assert [type(error) for error in failed] == [DiskFailed]
+
+
+async def test_the_wait_for_room_on_a_full_disk_is_no_slow_flush_and_makes_no_mark_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Else a node would flush aside, and warn of a busy event loop, because somebody made room late."""
+    times = iter([100.0, 104.0, 104.001])
+    monkeypatch.setattr(log_work_module, "now_seconds", lambda: next(times))
+    storage = MemoryStorage(Identity("tests", "n1", 1))
+    monkeypatch.setattr(log_work_module, "Backlog", FullOnce)
+    measured = list[float]()
+    monkeypatch.setattr(Flusher, "is_inline", property(lambda flusher: True))
+    monkeypatch.setattr(Flusher, "count_inline_flush", lambda flusher, elapsed_ms: measured.append(elapsed_ms))
+    work = log_work([], [], storage)
+
+    work.write([LogWrite(1, 1)])
+    work._maintain()
+
+    assert measured == [pytest.approx(1.0)]
+    assert work.mark_due == 104.0
+
+
+async def test_a_slow_disk_holds_nobody_up_for_a_mark(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, flushed, marks = SlowDisk(monkeypatch), list[Any](), list[bool]()
+    storage = MemoryStorage(Identity("tests", "n1", 1))
+    monkeypatch.setattr(MemoryStorage, "mark", lambda storage, *, durable: marks.append(durable))
+    work = log_work(flushed, [], storage)
+    work.write([LogWrite(1, 1)])
+    disk.end_flush()
+
+    work.mark_when_quiet()
+
+    assert marks == [False]
+    assert len(disk.waiting) == 1, "it is flushed beside the loop"
+    work.write([LogWrite(1, 2)])
+    disk.end_flush()
+    disk.end_flush()
+    assert flushed == [[LogWrite(1, 1)], [LogWrite(1, 2)]]

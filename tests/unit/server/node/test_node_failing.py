@@ -1,0 +1,149 @@
+"""A node that has failed takes no further turn, and long work leaves the event loop to others."""
+
+import asyncio
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.protocol.wire import Hello
+from aegis_replication._server.node import Node, NodeOptions
+from aegis_replication.log import LogWrite
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.memory import MemoryStorage
+from aegis_replication.transport.memory import MemoryNetwork
+
+
+async def started_node() -> tuple[Node, MemoryStorage]:
+    """A single voter that has begun its first turn."""
+    storage = MemoryStorage(Identity("tests", "n1", 1))
+    node = Node(
+        NodeOptions(config=RaftConfig("n1"), cluster="tests"),
+        storage=storage,
+        peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
+        client_ports=[],
+        machines={DATA_GROUP: SessionMachine(KeyValueMachine())},
+        random=Random(1),
+    )
+    await node.start()
+    return node, storage
+
+
+def broken(*_: Any) -> None:
+    raise AssertionError("an invariant of ours")
+
+
+async def test_no_turn_follows_the_one_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its write may be lost between engine and disk: the next one's Persisted would speak for it as well."""
+    node, _ = await started_node()
+    await asyncio.sleep(0)
+    monkeypatch.setattr(Turn, "carry_out", broken)
+    turns: list[int] = []
+    take_turn = node._take_turn
+    monkeypatch.setattr(node, "_take_turn", lambda: (turns.append(1), take_turn()))
+
+    node._schedule_turn()
+    node._run_turn()
+    node._run_turn()
+    error = await node.wait_failed()
+
+    assert str(error) == "an invariant of ours"
+    assert len(turns) == 1
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        lambda node: node._on_flushed([LogWrite(DATA_GROUP, 1)]),
+        lambda node: node._queue_event(object()),
+    ],
+    ids=["a flush aside", "a snapshot"],
+)
+async def test_an_invariant_broken_by_an_answer_of_the_disk_ends_the_node(
+    answer: Callable[[Node], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, _ = await started_node()
+    await asyncio.sleep(0)
+    monkeypatch.setattr(type(node.engine), "handle", broken)
+
+    answer(node)
+    async with asyncio.timeout(60):
+        error = await node.wait_failed()
+
+    assert str(error) == "an invariant of ours"
+
+
+async def test_whatever_goes_wrong_with_a_mark_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Left to the loop's own handler, it would end the node's timer, and a leader without peers would lead for ever."""
+    node, _ = await started_node()
+    monkeypatch.setattr(node._log_work, "mark_when_quiet", broken)
+
+    node._on_timer(0.0)
+    error = await node.wait_failed()
+
+    assert str(error) == "an invariant of ours"
+
+
+async def test_who_stops_a_node_that_stops_by_itself_waits_until_its_disk_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node, storage = await started_node()
+    held = asyncio.Event()
+    closed: list[int] = []
+    monkeypatch.setattr(node._snapshot_work, "stop", held.wait)
+    monkeypatch.setattr(storage, "close", lambda: closed.append(1))
+
+    node._fail(RuntimeError("by itself"))
+    await asyncio.sleep(0)
+    stopping = asyncio.create_task(node.stop())
+    for _ in range(5):
+        await asyncio.sleep(0)
+    returned_early = stopping.done()
+    held.set()
+    async with asyncio.timeout(60):
+        await stopping
+        await node.stop()
+
+    assert not returned_early
+    assert closed == [1]
+
+
+async def test_a_stop_that_is_cancelled_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, storage = await started_node()
+    held = asyncio.Event()
+    closed: list[int] = []
+    monkeypatch.setattr(node._snapshot_work, "stop", held.wait)
+    monkeypatch.setattr(storage, "close", lambda: closed.append(1))
+    stopping = asyncio.create_task(node.stop())
+    await asyncio.sleep(0)
+
+    stopping.cancel()
+    await asyncio.gather(stopping, return_exceptions=True)
+    held.set()
+    async with asyncio.timeout(60):
+        await node.stop()
+
+    assert closed == [1]
+
+
+async def test_timers_that_are_due_during_long_work_add_no_turns_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that loaded many keys took ever more turns in each round of the event loop, until it answered no probe."""
+    node, _ = await started_node()
+    monkeypatch.setattr(Turn, "has_more", property(lambda _: True))
+    node._schedule_turn()
+
+    for _ in range(5):
+        node._on_timer(0.0)
+        await asyncio.sleep(0)
+    before = node.turns
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+    assert node.turns - before == 10
+    await node.stop()

@@ -1,0 +1,31 @@
+"""A node shows which peers refuse it, and tells the engine of refusals that are about its directory."""
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import PeerRefused
+
+SENTENCE = "another process runs as n1: two on copies of one directory lose writes. Stop one, and empty its directory"
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "counts"),
+    [
+        (wire.REFUSED_AS_SECOND, "in other words", False),
+        (wire.REFUSED_FOR_GOOD, f"a directory called {SENTENCE}", True),
+        (wire.REFUSED_UNTOLD, SENTENCE, False),  # by a program that sends no codes
+        (wire.REFUSED_UNTOLD, "n1 is known with another data directory", True),
+    ],
+)
+async def test_only_a_refusal_that_is_about_its_directory_counts(code: int, text: str, counts: bool) -> None:
+    """A refused founder may have lost its directory, and votes for nobody; one that restarted quickly has not."""
+    async with aegis.open() as db:
+        node = db.node
+        told: list[object] = []
+        node._turn.from_peers = told  # type: ignore[assignment]
+
+        node.on_peer_refused(wire.Hello("peer", 1, 1, node="n2", refusal=text, refusal_code=code))
+
+        assert [type(event) for event in told] == [PeerRefused] * counts
+        assert node.status()["refused_by"] == {"n2": text}

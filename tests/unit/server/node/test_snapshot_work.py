@@ -1,0 +1,208 @@
+"""Snapshots that are saved, fail or arrive are logged and counted once, and threads only work on their files."""
+
+import asyncio
+import errno
+import logging
+import threading
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import pytest
+
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
+from aegis_replication._core.replica.effects import DropSnapshots, SaveSnapshot, StoreChunk
+from aegis_replication._core.replica.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved, SnapshotsDropped
+from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.snapshot_work import SnapshotWork
+from aegis_replication.errors import DiskFailed
+from aegis_replication.log import SnapshotMeta
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.memory import MemoryStorage
+
+META = SnapshotMeta(3, 40, 0, b"", 0)
+
+
+async def save(pieces: Iterator[bytes]) -> tuple[News, Event]:
+    """Have a snapshot of `pieces` saved; what was counted, and the answer."""
+    news, answered = News("n1"), asyncio.get_running_loop().create_future()
+    storage = MemoryStorage(Identity("tests", "n1", 1))
+    work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=news)
+
+    work.begin(SaveSnapshot(DATA_GROUP, META, pieces))
+    async with asyncio.timeout(60):
+        answer = await answered
+    await work.stop()
+    return news, answer
+
+
+async def test_a_saved_snapshot_is_one_line_and_one_observation(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+
+    news, answer = await save(iter([b"x" * 100, b"y"]))
+
+    assert type(answer) is SnapshotSaved
+    assert (news.snapshot_durations.count, news.snapshot_failures) == (1, 0)
+    [line] = [record.getMessage() for record in caplog.records]
+    assert line == f"group=1 node=n1 term=3 index=40 size_bytes={answer.size_bytes}: saved a snapshot"
+
+
+async def test_a_snapshot_that_could_not_be_saved_is_one_line_and_one_failure(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO)
+
+    def pieces() -> Iterator[bytes]:
+        yield b"x"
+        raise OSError("no room")
+
+    news, answer = await save(pieces())
+
+    assert answer == SnapshotFailed(DATA_GROUP)
+    assert (news.snapshot_durations.count, news.snapshot_failures) == (0, 1)
+    [record] = caplog.records
+    assert record.levelno == logging.ERROR
+    assert record.getMessage().endswith("no room")
+
+
+class WatchedTable(dict[Any, Any]):
+    """A table that remembers which threads have changed it."""
+
+    def __init__(self, table: Mapping[Any, Any]) -> None:
+        super().__init__(table)
+        self.changed_by: set[str] = set()
+
+    def _note(self) -> None:
+        self.changed_by.add(threading.current_thread().name)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._note()
+        super().__setitem__(key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        self._note()
+        super().__delitem__(key)
+
+    def pop(self, *arguments: Any) -> Any:
+        self._note()
+        return super().pop(*arguments)
+
+
+async def test_only_the_event_loop_changes_the_tables_of_snapshots() -> None:
+    """One's own snapshot, then a peer's of which a part had come to a former process: all three use threads."""
+    leader, storage = (MemoryStorage(Identity("tests", name, 1)) for name in ("n1", "n2"))
+    newer = SnapshotMeta(3, 50, 0, b"", 0)
+    writer = leader.snapshots.create(DATA_GROUP, newer)
+    for _ in range(2):
+        writer.write(b"state" * 30)
+    size = writer.finish()
+    data, _ = leader.snapshots.read(DATA_GROUP, newer.id, 0, size)
+    snapshots = storage.snapshots
+    snapshots.receiver.receive(DATA_GROUP, newer, 0, size, data[:200])
+    snapshots.close()
+    snapshots.remove_leftovers()
+    tables = {name: WatchedTable(getattr(snapshots, name)) for name in ("_newest", "_sizes", "_damaged")}
+    vars(snapshots).update(tables)
+    tables["_parts"] = snapshots.receiver._parts = WatchedTable(snapshots.receiver._parts)
+    answers: asyncio.Queue[Any] = asyncio.Queue()
+    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, news=News("n2"))
+
+    async with asyncio.timeout(60):
+        work.begin(SaveSnapshot(DATA_GROUP, META, iter([b"x"])))
+        saved = await answers.get()
+        work.begin(StoreChunk(DATA_GROUP, "n1", newer, 0, size, b""))
+        resumed = await answers.get()
+        work.begin(StoreChunk(DATA_GROUP, "n1", newer, resumed.next_offset, size, data[resumed.next_offset :]))
+        stored = await answers.get()
+    await work.stop()
+
+    assert (type(saved), stored.complete) == (SnapshotSaved, True)
+    assert resumed.next_offset > 0
+    here = threading.current_thread().name
+    assert {name: table.changed_by for name, table in tables.items()} == {name: {here} for name in tables}
+    assert snapshots.newest(DATA_GROUP) == newer
+    assert storage.snapshots._files.list(snapshots.path) == ["1-3-50.snap"]
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EMFILE], ids=["unreadable", "no file may be opened"])
+async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
+    number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Found by `aegis verify` with unreadable disks: the node ended as if by a bug of ours."""
+    leader, storage = (MemoryStorage(Identity("tests", name, 1)) for name in ("n1", "n2"))
+    writer = leader.snapshots.create(DATA_GROUP, META)
+    writer.write(b"state")
+    size = writer.finish()
+    data, _ = leader.snapshots.read(DATA_GROUP, META.id, 0, size)
+    answered: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
+    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answered.set_result, news=News("n2"))
+
+    work.begin(StoreChunk(DATA_GROUP, "n1", META, 0, size, data))
+    async with asyncio.timeout(60):
+        answer = await answered
+    await work.stop()
+
+    def refused(*_: object) -> bytes:
+        raise OSError(number, "refused")
+
+    assert isinstance(answer, ChunkStored)
+    monkeypatch.setattr(storage.snapshots._files, "pread" if number == errno.EIO else "open", refused)
+    with pytest.raises(DiskFailed, match=r"can't be read back: .*refused.*start the node again"):
+        list(answer.pieces)
+
+
+def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
+    """Return the work on the snapshots of a new storage, that storage, and the answers."""
+    storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
+    loop = asyncio.get_running_loop()
+    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=News("n1")), storage, answers
+
+
+@pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])
+async def test_snapshots_of_a_node_wait_for_one_another(urgent: int) -> None:
+    work, _, answers = started_work()
+    pulled = []
+
+    def pieces(group: int) -> Iterator[bytes]:
+        for _ in range(2):
+            pulled.append(group)
+            yield b"x"
+
+    for group in (2, 3, 4, urgent):
+        work.begin(SaveSnapshot(group, META, pieces(group), is_urgent=group == 5))
+    async with asyncio.timeout(60):
+        saved = {type(await answers.get()) for _ in range(4)}
+    await work.stop()
+
+    assert saved == {SnapshotSaved}
+    assert pulled == [2, urgent, 2, urgent, 3, 3, 4, 4]
+
+
+async def test_dropping_ends_all_work_on_a_group_and_on_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    work, storage, answers = started_work()
+    files, is_naming, may_name = storage.snapshots._files, threading.Event(), threading.Event()
+    rename = files.rename
+
+    def slow_rename(source: str, target: str) -> None:
+        is_naming.set()
+        may_name.wait(60)
+        rename(source, target)
+
+    monkeypatch.setattr(files, "rename", slow_rename)
+    for group in (2, 3, 4):
+        work.begin(SaveSnapshot(group, META, iter([b"x"])))
+    await asyncio.to_thread(is_naming.wait, 60)
+    chunk = StoreChunk(3, "n2", META, 0, 1000, b"")
+
+    async with asyncio.timeout(60):
+        for request in (chunk, DropSnapshots(2), DropSnapshots(3)):
+            work.begin(request)
+        first = await answers.get()
+        may_name.set()
+        later = {(type(each), each.group) for each in (await answers.get(), await answers.get())}
+        work.begin(chunk)
+        anew = await answers.get()
+    await work.stop()
+
+    assert (first, later) == (SnapshotsDropped(3), {(SnapshotsDropped, 2), (SnapshotSaved, 4)})
+    assert type(anew) is ChunkStored
+    assert files.list(storage.snapshots.path) == ["4-3-40.snap"]

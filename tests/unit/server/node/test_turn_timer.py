@@ -1,0 +1,70 @@
+"""A node's timer wakes it in time, is armed no more often than needed, and tells how late the event loop was."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from aegis_replication._server.node import turn_timer
+from aegis_replication._server.node.turn_timer import TurnTimer
+
+
+class Loop:
+    """An event loop whose time stands still until the test moves it, and that calls late if the test does."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.calls: list[tuple[float, Callable[[], None]]] = []
+
+    def call_later(self, delay: float, call: Callable[[], None]) -> "Loop":
+        self.calls.append((self.now + delay, call))
+        return self
+
+    def cancel(self) -> None:
+        self.calls.pop()
+
+
+@pytest.fixture
+def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
+    made = Loop()
+    monkeypatch.setattr(turn_timer, "now_seconds", lambda: made.now)
+    return made
+
+
+def make_timer(loop: Any, late: list[float]) -> TurnTimer:
+    return TurnTimer(loop, late.append)
+
+
+def test_only_an_earlier_time_arms_the_timer_again(loop: Loop) -> None:
+    timer = make_timer(loop, [])
+    seen = []
+
+    for due in (105.0, 106.0, 104.9995, 102.0):
+        timer.arm(due)
+        seen.append([when for when, _ in loop.calls])
+
+    assert seen == [[105.0], [105.0], [105.0], [102.0]]
+
+
+def test_a_call_that_comes_late_says_by_how_much(loop: Loop) -> None:
+    late: list[float] = []
+    timer = make_timer(loop, late)
+
+    timer.arm(101.0)
+    loop.now = 103.0
+    overdue = timer.overdue_seconds
+    loop.calls.pop()[1]()
+
+    assert (overdue, late) == (2.0, [2000.0])
+    assert timer.overdue_seconds == 0.0
+
+
+def test_a_time_that_was_past_when_the_timer_was_armed_makes_nothing_late(loop: Loop) -> None:
+    """It passed while the node waited for its disk: the event loop isn't to blame."""
+    late: list[float] = []
+    timer = make_timer(loop, late)
+
+    timer.arm(90.0)
+    loop.calls.pop()[1]()
+
+    assert late == [0.0]

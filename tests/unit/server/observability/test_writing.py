@@ -1,0 +1,93 @@
+"""Does a line of text ever hold up who says it, or get lost without a word?"""
+
+import errno
+import os
+import subprocess
+import sys
+
+import pytest
+
+from aegis_replication._server.observability import writing
+from aegis_replication._server.observability.writing import LineWriter
+
+
+def note(count: int) -> str:
+    return f"{count} dropped"
+
+
+def read_lines(descriptor: int, last: str) -> list[str]:
+    """All lines of a pipe up to one that reads `last`."""
+    data = b""
+    while not data.endswith(f"{last}\n".encode()):
+        data += os.read(descriptor, 1 << 20)
+    return data.decode().splitlines()
+
+
+def test_lines_arrive_in_their_order() -> None:
+    reading, pipe = os.pipe()
+    writer = LineWriter(pipe, note)
+
+    for number in range(1000):
+        writer.put(f"line {number}")
+    writer.put("end")
+
+    assert read_lines(reading, "end") == [*(f"line {number}" for number in range(1000)), "end"]
+
+
+def test_while_nobody_reads_lines_are_dropped_and_their_number_is_said_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(writing, "LINES_MAX", 10)
+    reading, pipe = os.pipe()
+    writer = LineWriter(pipe, note)
+    writer.put("x" * 200_000)  # more than a pipe holds
+    while writer._lines:  # until the writer has taken it, and waits
+        writer.flush(0.01)
+
+    for number in range(15):
+        writer.put(f"line {number}")
+    writer.flush(0.0)
+    lines = read_lines(reading, "5 dropped")
+
+    assert lines[1:] == [*(f"line {number}" for number in range(10)), "5 dropped"]
+
+
+def test_a_full_disk_costs_lines_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    written: list[bytes] = []
+    room = [0]
+
+    def write(descriptor: int, data: bytes) -> int:
+        taken = min(len(data), room[0])
+        if not taken:
+            raise OSError(errno.ENOSPC, "full")
+        room[0] -= taken
+        written.append(data[:taken])
+        return taken
+
+    monkeypatch.setattr(writing.os, "write", write)
+    writer = LineWriter(7, note)
+
+    writer.put("lost")
+    writer.flush(60.0)
+    room[0] = 3
+    writer.put("cut")
+    writer.flush(60.0)
+    room[0] = 100
+    writer.put("whole")
+    writer.flush(60.0)
+
+    assert b"".join(written) == b"cut\nwhole\n2 dropped\n"
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full")
+def test_output_that_finds_no_room_is_told_once_and_as_an_error() -> None:
+    with open("/dev/full", "w") as full:
+        ran = subprocess.run(
+            [sys.executable, "-m", "aegis_replication.cli.main", "version"],
+            stdout=full,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    assert ran.returncode == 1
+    assert ran.stderr == "aegis: standard output: No space left on device: make room on that disk\n"

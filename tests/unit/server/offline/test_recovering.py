@@ -1,0 +1,221 @@
+"""Does one survivor of a lost majority go on alone, and is it told from the member that it was?"""
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._server.local import LocalCluster
+from aegis_replication._server.local import open as open_database
+from aegis_replication._server.offline import recovering
+from aegis_replication._server.offline.recovering import best_of, read_survivor, recover_alone
+from aegis_replication.errors import ChangeRefused, DirectoryInUse, IncompatibleVersion
+from aegis_replication.log import (
+    FORMAT_HIGHEST,
+    EntryId,
+    HardState,
+    Kind,
+    LogWrite,
+    SnapshotMeta,
+    make_entry,
+)
+from aegis_replication.storage.base import Identity
+from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.inspection import Inspection
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+NOW_MS = 1_790_000_000_000
+
+
+async def lose_a_majority(root: Path, *, written: int = 30, threshold: int = 1000) -> None:
+    """n3 lags, then all of them stop."""
+    async with LocalCluster(3, directory=root, snapshot_threshold=threshold, seed=1) as cluster:
+        database = cluster.client(timeout=60.0)
+        await database.put("first", "1")
+        await until_raised(cluster)
+        late = next(name for name in cluster.nodes if name != cluster.leader)
+        await cluster.kill(late)
+        (root / "late").write_text(late)
+        for number in range(written):
+            await database.put(f"key/{number:03}", f"value {number}")
+
+
+async def until_raised(cluster: LocalCluster) -> None:
+    """All write the newest format, so that what follows doesn't depend on who was met first."""
+    for _ in range(6_000):
+        if all(node.replica().raft.configuration.format == FORMAT_HIGHEST for node in cluster.nodes.values()):
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("hung: not all write the newest format")
+
+
+@pytest.fixture(params=[1000, 10], ids=["all in the log", "with snapshots"])
+def root(request, tmp_path) -> Path:
+    asyncio.run(lose_a_majority(tmp_path, threshold=request.param))
+    return tmp_path
+
+
+def recovered(directory: Path, seed: int = 1):
+    return recover_alone(directory, now_ms=NOW_MS, random=Random(seed))
+
+
+def test_the_survivor_that_knows_most_is_found(root):
+    late = (root / "late").read_text()
+
+    survivors = {name: read_survivor(root / name) for name in ("n1", "n2", "n3")}
+
+    assert best_of(survivors.values()).node != late
+    assert survivors[late].last == min(each.last for each in survivors.values())
+    assert {each.voters for each in survivors.values()} == {("n1", "n2", "n3")}
+
+
+def test_a_log_that_a_snapshot_took_the_place_of_is_not_reckoned_with(tmp_path) -> None:
+    """The node went down when the snapshot had its name and the log didn't say so yet: it begins with that alone."""
+    before, since = make_configuration(["n1", "n2"]).encode(), make_configuration(["n1", "n4"]).encode()
+    storage = DirectoryStorage.open(tmp_path / "n1", Identity("c", "n1", 7))
+    storage.recover()
+    entries = [make_entry(1, 1, 1, Kind.CONFIGURATION, before)]
+    entries += [make_entry(1, 1 if index <= 40 else 3, index, Kind.NO_OP, b"") for index in range(2, 61)]
+    storage.write([LogWrite(1, 1, HardState(4), tuple(entries))], durable=True)
+    save = storage.snapshots.create(1, SnapshotMeta(2, 50, 50, since, 45))
+    save.write(b"state")
+    save.finish()
+    storage.close()
+
+    survivor = read_survivor(tmp_path / "n1")
+
+    assert (survivor.last, survivor.voters) == (EntryId(2, 50), ("n1", "n4"))
+
+
+def test_one_survivor_goes_on_alone_with_its_data(root):
+    best = best_of(read_survivor(root / name) for name in ("n1", "n2", "n3"))
+
+    done = recovered(Path(best.directory))
+
+    async def main():
+        async with open_database(best.directory, node_id=best.node, cluster="local") as database:
+            await database.put("later", "x")
+            return await database.count(), database.node.status()
+
+    count, status = asyncio.run(main())
+    group = status["groups"]["1"]
+    assert (count, group["role"], group["voters"]) == (32, "leader", [best.node])
+    assert status["incarnation"] == done.incarnation
+    assert done.removed == tuple(name for name in ("n1", "n2", "n3") if name != best.node)
+    audit = group["interventions"]
+    assert [(each["what"], each["node"], each["index"]) for each in audit] == [
+        ("recovered", best.node, best.last_index)
+    ]
+    with Inspection(best.directory) as inspection:
+        assert not [each for each in inspection.verify() if each.severity == "damage"]
+
+
+def test_a_recovered_directory_says_that_an_earlier_program_can_not_read_it(root):
+    recovered(root / "n1")
+
+    with Inspection(root / "n1") as inspection:
+        identity = inspection.identity
+    assert (identity.format_version, identity.log_incarnation != identity.incarnation) == (2, True)
+
+
+def test_a_recovered_group_goes_on_in_the_format_that_it_wrote(root):
+    """It never falls: what stands in its log was written by the rules of that one."""
+    before = look_format(root / "n1")
+    recovered(root / "n1")
+
+    assert (before, look_format(root / "n1")) == (FORMAT_HIGHEST, FORMAT_HIGHEST)
+    with Inspection(root / "n1") as inspection:
+        assert inspection.groups()[1].entries[-1].format == FORMAT_HIGHEST
+
+
+def test_a_group_of_a_later_format_is_not_recovered_by_this_program(root, monkeypatch):
+    monkeypatch.setattr("aegis_replication.log.frames.FORMAT_HIGHEST", FORMAT_HIGHEST - 1)
+
+    with pytest.raises(IncompatibleVersion, match=f"format {FORMAT_HIGHEST}.*knows 1 to {FORMAT_HIGHEST - 1}"):
+        recovered(root / "n1")
+
+
+def look_format(directory: Path) -> int:
+    with Inspection(directory) as inspection:
+        return recovering.configuration_of(inspection.groups()[1]).format
+
+
+def test_the_audit_record_and_the_data_survive_restarts(root):
+    recovered(root / "n1")
+
+    async def start() -> tuple[int, list]:
+        async with open_database(root / "n1", node_id="n1", cluster="local") as database:
+            status = database.node.status()["groups"]["1"]
+            return await database.count(), status["interventions"]
+
+    first, second = asyncio.run(start()), asyncio.run(start())
+
+    assert first == second
+    assert len(second[1]) == 1
+
+
+def test_a_lost_voter_that_turns_up_takes_the_survivor_for_a_stranger(root):
+    before = read_survivor(root / "n1")
+    with Inspection(root / "n1") as inspection:
+        old = inspection.identity
+
+    recovered(root / "n1")
+
+    with Inspection(root / "n1") as inspection:
+        new = inspection.identity
+    assert new.incarnation != old.incarnation
+    assert new.log_incarnation == old.incarnation, "the log's checksums are made with it"
+    assert read_survivor(root / "n1").last > before.last
+
+
+def test_a_recovery_that_was_interrupted_is_done_again(root, monkeypatch):
+    def break_(*_: object, **__: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(DirectoryStorage, "write", break_)
+    with pytest.raises(KeyboardInterrupt):
+        recovered(root / "n1", seed=1)
+    monkeypatch.undo()
+    between = read_survivor(root / "n1")
+
+    done = recovered(root / "n1", seed=2)
+
+    assert between.voters == ("n1", "n2", "n3")
+    assert read_survivor(root / "n1").voters == ("n1",)
+    assert done.removed == ("n2", "n3")
+
+
+def test_a_running_node_is_left_alone(root):
+    async def main():
+        async with LocalCluster(3, directory=root):
+            with pytest.raises(DirectoryInUse):
+                recovered(root / "n1")
+
+    asyncio.run(main())
+
+
+def test_a_lone_voter_needs_no_recovery(root):
+    recovered(root / "n1")
+
+    with pytest.raises(ChangeRefused, match="only voter already: start it"):
+        recovered(root / "n1")
+
+
+def test_a_node_that_was_never_a_member_is_no_survivor(tmp_path):
+    storage = DirectoryStorage.open(tmp_path / "n9", Identity("local", "n9", 9, joins=True))
+    storage.close()
+
+    with pytest.raises(ChangeRefused, match="never a member"):
+        read_survivor(tmp_path / "n9")
+
+
+def test_the_configuration_in_force_is_the_newest_whether_committed_or_not(root):
+    with Inspection(root / "n1") as inspection:
+        found = inspection.groups()[1]
+
+    configuration = recovering.configuration_of(found)
+
+    assert configuration.voters == ("n1", "n2", "n3")

@@ -1,0 +1,240 @@
+"""A backup of a sharded cluster is of one moment, and founds a cluster of any size."""
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._server.offline.recovering_shards import recover_shards
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import CorruptRecord, IncompatibleVersion, InvalidArgument, Unavailable
+from aegis_replication.storage import backup_file
+from aegis_replication.storage.backup_file import BackupReader
+from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started, unnoted_splits  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+
+async def take_backup(file, nodes=3, shards=4):
+    async with aegis.LocalCluster(nodes, shards=shards, seed=1) as cluster:
+        await fill(cluster.client())
+        return await cluster.client().backup(file)
+
+
+async def restore(file, directory, *names):
+    options = {"cluster": "local", "same_cluster": True, "nodes": names}
+    return [await aegis.restore(file, directory / name, node_id=name, **options) for name in names]
+
+
+def machines_in(file):
+    with BackupReader(str(file)) as backup:
+        for shard in backup.parts.keys() - {0}:
+            machine = shard_machine()
+            machine.restore(backup.pieces(shard))
+            yield machine.inner
+
+
+def test_a_restored_cluster_knows_only_its_founder(tmp_path):
+    async def main():
+        await take_backup(tmp_path / "b")
+
+        await restore(tmp_path / "b", tmp_path, "n1")
+
+        async with aegis.LocalCluster(1, directory=tmp_path, timeout=30.0) as cluster:
+            db = cluster.client()
+            assert [row.node for row in (await at_rest(db)).nodes] == ["n1"]
+            await db.put("new", "1")
+            await cluster.add_node()
+            await cluster.add_node()
+            assert {len(row.copies) for row in (await at_rest(db)).shards} == {3}
+            await cluster.kill("n1")
+            assert await contents(cluster.client()) == KEYS | {b"new": b"1"}
+
+    run(main())
+
+
+@pytest.mark.parametrize(("count", "held"), [(2, 6), (6, 3)])
+def test_each_of_several_founders_is_restored_with_its_share(tmp_path, count, held):
+    async def main():
+        names = [f"r{number}" for number in range(count)]
+        await take_backup(tmp_path / "b", nodes=1, shards=6)
+
+        restored = await restore(tmp_path / "b", tmp_path, *names)
+
+        assert {len(each.shards) for each in restored} == {held}
+        async with started(tmp_path, *names) as db:
+            assert await contents(db) == KEYS
+            assert (await at_rest(db)).moves == 0
+
+    run(main())
+
+
+def test_founders_from_different_backups_refuse_each_other(tmp_path):
+    async def main():
+        for shards, name in enumerate(("r1", "r2"), 1):
+            await take_backup(file := tmp_path / f"{name}.backup", nodes=1, shards=shards)
+            await aegis.restore(
+                file, tmp_path / name, node_id=name, nodes=("r1", "r2"), cluster="local", same_cluster=True
+            )
+
+        async with started(tmp_path, "r1", "r2") as db:
+            with pytest.raises(Unavailable, match="knows no leader"):
+                await db.members(timeout=2.0)
+
+    run(main())
+
+
+def test_a_backup_takes_its_shards_in_turn(tmp_path):
+    """One node leads all sixteen, and keeps them all until the last is copied."""
+    head = run(take_backup(tmp_path / "b", nodes=1, shards=16))
+
+    assert head.shards == 16
+    assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
+
+
+def test_a_bank_that_is_backed_up_amid_transfers_keeps_its_sum_and_no_lock(tmp_path):
+    async def transfer(db, random, done):
+        while not done.is_set():
+            source, target = random.sample(range(40), 2)
+            await db.batch().increment(str(source), -7).increment(str(target), 7).commit()
+
+    async def main():
+        async with aegis.LocalCluster(3, shards=4, seed=1, timeout=30.0) as cluster, asyncio.TaskGroup() as group:
+            db, done = cluster.client(), asyncio.Event()
+            await at_rest(db)
+            for seed in range(8):
+                group.create_task(transfer(db, Random(seed), done))
+            while not done.is_set():
+                await db.backup(tmp_path / "b", overwrite=True)
+                held = [machine.intents for machine in machines_in(tmp_path / "b")]
+                prepared = {each for intents in held for each in intents.prepared}
+                committed = {each for intents in held for each in intents.records}
+                if prepared & committed and prepared - committed:
+                    done.set()
+
+        await restore(tmp_path / "b", tmp_path, "r1")
+
+        async with started(tmp_path, "r1") as db:
+            assert sum(map(int, (await contents(db)).values())) == 0
+            await asyncio.sleep(3.0)
+            assert not (await db.unsettled_transactions()).transactions
+
+    run(main())
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+def test_a_backup_waits_for_a_split_that_the_catalog_has_not_noted(tmp_path, strategy):
+    async def main():
+        async with aegis.LocalCluster(1, shards=aegis.Sharding(strategy, 1, 1), seed=1) as cluster:
+            await fill(db := cluster.client())
+            with unnoted_splits():
+                await Cluster(db).split(2, wait=False)
+                await asyncio.sleep(1.0)
+                with pytest.raises(Unavailable, match="shard 2 is splitting"):
+                    await db.backup(tmp_path / "b")
+            assert (await db.backup(tmp_path / "b")).shards == 2
+
+        await restore(tmp_path / "b", tmp_path, "r1", "r2")
+
+        async with started(tmp_path, "r1", "r2") as db:
+            await at_rest(db)
+            await Cluster(db).split(2)
+            assert await db.count() == len(KEYS)
+            assert await contents(db) == KEYS
+
+    run(main())
+
+
+def test_a_backup_begins_anew_when_a_node_dies_during_the_copy(tmp_path):
+    async def main():
+        async with aegis.LocalCluster(3, shards=4, seed=1, timeout=30.0) as cluster:
+            db, told, copying = cluster.client(), [], asyncio.Event()
+            await fill(db)
+            last = (await at_rest(db)).shards[-1].leader
+            backup = db.backup(tmp_path / "b", on_progress=lambda done, _: (told.append(done), copying.set()))
+            taking = asyncio.create_task(backup)
+
+            await copying.wait()
+            await cluster.kill(last)
+            await taking
+
+            assert told != sorted(told)
+            assert not any(node.engine.backups.running for node in cluster.nodes.values())
+
+    run(main())
+
+    assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
+
+
+def test_a_backup_whose_nodes_are_gone_is_refused_by_name(tmp_path):
+    async def main():
+        async with aegis.LocalCluster(3, shards=aegis.Sharding(shard_count=3, replication_factor=1)) as cluster:
+            shard = (await Cluster(cluster.client()).shards()).shards[0]
+            await cluster.kill(shard.voters[0])
+
+            with pytest.raises(Unavailable, match=f"no leader of shard {shard.id} answers"):
+                await cluster.client().backup(tmp_path / "b")
+
+    run(main())
+
+    assert not [*tmp_path.iterdir()]
+
+
+def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
+    async def main():
+        async with aegis.LocalCluster(2, shards=1, directory=tmp_path, seed=1) as cluster:
+            token = await (root := cluster.client()).add_user("root", "admin")
+            reader = cluster.client(token=await root.add_user("reader", "read"))
+            await asyncio.sleep(0.2)  # until both nodes know the user
+            with pytest.raises(aegis.AegisError, match="lacks the role admin"):
+                await reader.backup(tmp_path / "b")
+            await root.backup(tmp_path / "b")
+
+        await restore(tmp_path / "b", tmp_path, "r1")
+        recover_shards([tmp_path / "n2"], now_ms=0, random=Random(1))
+
+        for name in ("r1", "n2"):
+            async with started(tmp_path, name, token=token) as db:
+                assert len(await db.users()) == 2
+
+    with caplog.at_level("INFO", "aegis.audit"):
+        run(main())
+
+    assert "state=done: begin a backup" in caplog.text
+
+
+def test_the_golden_backup_is_restored(tmp_path):
+    """`take_backup` has made the file. Every later program must restore it."""
+
+    async def main():
+        await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")
+
+        async with started(tmp_path, "r1") as db:
+            assert await contents(db) == KEYS
+
+    run(main())
+
+
+def test_a_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monkeypatch):
+    async def main():
+        async with aegis.open(shards=2) as db:
+            await db.backup(file := tmp_path / "b")
+        whole = file.read_bytes()
+
+        for nodes in (["r2"], ["r1", "r1"], "r1"):
+            with pytest.raises(InvalidArgument, match="nodes"):
+                await aegis.restore(file, tmp_path / "r1", node_id="r1", nodes=nodes, cluster="new")
+        for at in range(0, len(whole), 3):
+            (damaged := tmp_path / f"{at}").write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
+            with pytest.raises(CorruptRecord, match="damaged at byte"):
+                await restore(damaged, tmp_path, "r1")
+        monkeypatch.setattr(backup_file, "BACKUP_FORMAT_VERSION", 1)
+        with pytest.raises(IncompatibleVersion, match="backup of format 2"):
+            await restore(file, tmp_path, "r1")
+
+    run(main())
+
+    assert not (tmp_path / "r1").exists()

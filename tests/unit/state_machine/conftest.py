@@ -1,0 +1,16 @@
+"""A node with a store that the tests of this directory start from."""
+
+import pytest
+
+from tests.support.stores import Node, Store
+
+
+@pytest.fixture
+def node() -> Node:
+    node = Node()
+    for sku in ("a", "b", "c"):
+        node(Store.add, sku, 10)
+    node(Store.order, "a", 3)
+    node(Store.order, "b", 1)
+    node(Store.configure, {"a": {"b": 1}})
+    return node

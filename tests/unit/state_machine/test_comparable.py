@@ -1,0 +1,120 @@
+"""Replicas that applied the same entries are equal byte by byte, whatever their program and history."""
+
+from collections.abc import Callable
+from typing import Any
+
+from aegis_replication.log import Entry, Kind, make_entry
+from aegis_replication.state_machine._user.api import StateMachine, call, command
+from aegis_replication.state_machine._user.machine import UserMachine, machine_for
+from aegis_replication.state_machine.base import FAILED, REFUSED, comparable_pieces
+from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, join_commands
+from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.stores import Node
+
+SESSION = b"s" * SESSION_BYTES
+
+
+def votes(message: str = "nobody") -> type[StateMachine]:
+    """A class whose error has this text, as two versions of Python word one error differently."""
+
+    class Votes(StateMachine):
+        cast: dict[str, int] = {}  # noqa: RUF012
+
+        @command
+        def vote(self, name: str) -> int:
+            if not name:
+                raise ValueError(message)
+            self.cast[name] = self.cast.get(name, 0) + 1
+            return self.cast[name]
+
+    return Votes
+
+
+def later_votes() -> type[StateMachine]:
+    """The next version of that class."""
+
+    class Votes(votes()):
+        closed_at: int = 0
+
+        @command
+        def close(self, hour: int) -> None:
+            self.closed_at = hour
+
+    return Votes
+
+
+def entry(index: int, *commands: bytes) -> Entry:
+    return make_entry(1, 1, index, Kind.COMMANDS, join_commands(commands), count=len(commands), stamp=index << 16)
+
+
+def in_session(function: Callable[..., Any], *arguments: Any) -> list[Entry]:
+    """Entries that open a session, then call `function` with each of the arguments, none of them acknowledged."""
+    calls = [encode_command(SESSION, n, 1, call(function, each)) for n, each in enumerate(arguments, start=1)]
+    return [entry(n, each) for n, each in enumerate([encode_command(SESSION, 0, 0, None), *calls], start=1)]
+
+
+def test_a_replica_that_restored_a_snapshot_is_equal_to_one_that_applied_everything() -> None:
+    cls = votes()
+    steady, restored = machine_for(cls), machine_for(cls)
+    entries = in_session(cls.vote, "ada", "", "bob", "ada")
+
+    for each in entries[:3]:
+        steady.apply(each)
+    restored.restore(list(steady.freeze()))
+    for each in entries[3:]:
+        steady.apply(each)
+        restored.apply(each)
+
+    assert b"".join(comparable_pieces(steady)) == b"".join(comparable_pieces(restored))
+    assert steady.digest() == restored.digest()
+
+
+def test_the_text_of_an_error_makes_no_difference() -> None:
+    one, other = machine_for(votes("nobody")), machine_for(votes("a name can't be empty"))
+
+    results = [[machine.apply(each)[0] for each in in_session(votes().vote, "ada", "")] for machine in (one, other)]
+
+    assert results[0][2].status == FAILED
+    assert results[0] != results[1]
+    assert b"".join(comparable_pieces(one)) == b"".join(comparable_pieces(other))
+
+
+def test_the_text_of_an_error_does_not_decide_when_a_session_is_full() -> None:
+    machines = [SessionMachine(UserMachine(votes(text)()), result_bytes_max=3_000) for text in ("x", "x" * 900)]
+    entries = in_session(votes().vote, "", "", "", "ada")
+
+    refused = [
+        [result.status == REFUSED for each in entries[1:] for result in machine.apply(bounded(each))]
+        for machine in machines
+        if machine.apply(entries[0])
+    ]
+
+    assert refused == 2 * [[False, False, False, True]]
+
+
+def bounded(each: Entry) -> Entry:
+    return make_entry(
+        1, 1, each.index, Kind.COMMANDS, bytes(each.payload), count=each.count, stamp=each.stamp, format=2
+    )
+
+
+def test_a_new_attribute_makes_no_difference_until_a_command_uses_it() -> None:
+    """In a rolling update, programs with and without it run side by side."""
+    old, new = Node(votes()), Node(later_votes())
+
+    for node in (old, new):
+        node(votes().vote, "ada")
+    before = old.machine.digest(), new.machine.digest()
+    new(later_votes().close, 18)
+
+    assert before[0] == before[1]
+    assert new.machine.digest() != before[1]
+
+
+def test_any_difference_in_the_state_is_one() -> None:
+    one, other = Node(votes()), Node(votes())
+
+    one(votes().vote, "ada")
+    other(votes().vote, "bob")
+
+    assert one.machine.digest() != other.machine.digest()

@@ -1,0 +1,317 @@
+"""A state that lives on is the one that comes back from a snapshot, even if bytes can't tell them apart."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from decimal import Decimal, localcontext
+from enum import Enum
+from typing import Any
+
+import msgspec
+import pytest
+
+from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.log import Kind, make_entry
+from aegis_replication.state_machine._user.api import StateMachine, call, command, query
+from aegis_replication.state_machine.base import FAILED, Failure
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from tests.support.stores import Node
+
+
+class Stage(Enum):
+    WAITING = "waiting"
+    DONE = "done"
+
+
+@dataclass
+class Job:
+    stage: Stage = Stage.WAITING
+    tags: set[str] = field(default_factory=set)
+    seen: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Place:
+    row: int
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        if self.cents < 0:
+            raise ArithmeticError("less than nothing")
+
+
+class Seat(msgspec.Struct, frozen=True, eq=False):
+    number: int
+
+    def __eq__(self, other: object) -> bool:
+        return self.number == other.number  # type: ignore[attr-defined]
+
+    def __hash__(self) -> int:
+        return hash(self.number)
+
+
+class Queue(StateMachine):
+    jobs: dict[str, Job] = {}  # noqa: RUF012 - a machine copies it
+    cells: dict[tuple[float, float], int] = {}  # noqa: RUF012
+    last: Job = Job()
+
+    groups: dict[int, list[int]] = {}  # noqa: RUF012
+    seats: dict[Seat, int] = {}  # noqa: RUF012
+
+    @command
+    def submit(self, job: str) -> None:
+        self.jobs[job] = Job()
+
+    @command
+    def end(self, job: str, how: str) -> None:
+        self.jobs[job].stage = self.last.stage = how  # type: ignore[assignment]
+
+    @command
+    def see(self, job: str, who: str) -> None:
+        for each in (self.jobs[job], self.last):
+            each.seen.pop(who, None)
+            each.seen[who] = 1
+
+    @command
+    def claim(self, size: int) -> str:
+        job = next(iter(self.jobs))
+        del self.jobs[job]
+        self.jobs["new"] = Job()
+        if size:
+            raise ValueError(f"{job} is too large")
+        return job
+
+    @command
+    def start_over(self, removed: int) -> None:
+        self.jobs["c"].seen["it"] = 1
+        for _ in range(removed):
+            self.jobs.popitem()
+        self.jobs["new"] = Job()
+        self.jobs.clear()
+        self.jobs.popitem()
+
+    @command
+    def mark(self, x: int, y: int) -> None:
+        self.cells[x, y] = 1
+
+    @command
+    def sort(self, number: int, wrong: str = "") -> None:
+        self.groups[number % 2 == 1].append(number)
+        self.groups.pop(False)
+        if wrong:
+            raise ValueError(wrong)
+
+    @command
+    def forget_seat(self, number: int) -> bool:
+        self.seats[Seat(number)] = 1
+        self.seats[Seat(number)] += 1
+        del self.seats[Seat(number)]
+        return Seat(number) not in self.seats
+
+    @query
+    def seated(self) -> int:
+        return len(self.seats)
+
+    @command
+    def group(self, number: int) -> None:
+        self.groups[number] = []
+
+    @command
+    def third(self) -> Decimal:
+        return Decimal(1) / 3
+
+    @command
+    def places(self) -> dict[Place, int]:
+        return {Place(1): 2}
+
+    @command
+    def pay(self, price: Price) -> int:
+        return price.cents
+
+    @query
+    def numbers(self) -> dict[int, list[int]]:
+        return self.groups
+
+    @command
+    def fail(self, how: str) -> None:
+        self.jobs.clear()
+        raise _FAILURES[how]
+
+    @query
+    def done(self) -> list[str]:
+        return [job for job, held in self.jobs.items() if held.stage is Stage.DONE]
+
+    @query
+    def waiting(self) -> list[str]:
+        return list(self.jobs)
+
+    @query
+    def look(self) -> list[str]:
+        return [*self.jobs["a"].seen, *self.last.seen]
+
+    @query
+    def stumble(self) -> None:
+        raise _FAILURES["mute"]
+
+
+class Mute(Exception):
+    def __str__(self) -> str:
+        return str(self.args[7])
+
+
+class Own(BaseException):
+    """Of no use to anybody, and a program may have one."""
+
+
+_FAILURES: dict[str, BaseException] = {
+    "mute": Mute(), "cancelled": asyncio.CancelledError(), "own": Own("x"), "exit": GeneratorExit()
+}  # fmt: skip
+
+
+@pytest.fixture
+def node() -> Node:
+    node = Node(Queue)
+    for job in ("a", "b", "c"):
+        node(Queue.submit, job)
+    return node
+
+
+def again(node: Node) -> Node:
+    """The same replica, started from its snapshot."""
+    other = Node(Queue)
+    other.machine.restore(list(node.machine.freeze()))
+    other.index = node.index
+    return other
+
+
+def test_a_value_that_only_encodes_alike_is_the_one_it_stands_for(node: Node) -> None:
+    """The second time, the bytes are what they were, and a text stood where a snapshot gives back a member."""
+    node(Queue.end, "a", "done")
+    node(Queue.end, "a", "done")
+
+    assert node.ask(Queue.done) == again(node).ask(Queue.done) == ["a"]
+
+
+def test_a_dict_beside_a_set_has_one_order(node: Node) -> None:
+    for who in ("zoe", "bob", "ann", "bob"):
+        node(Queue.see, "a", who)
+
+    assert node.ask(Queue.look) == again(node).ask(Queue.look)
+
+
+def test_a_key_that_only_equals_what_would_come_back_is_refused(node: Node) -> None:
+    result: Any = node(Queue.mark, 1, 2)
+
+    assert result == Failure(FAILED, ["TypeError", "Queue.cells[(1, 2)]: this key would come back as (1.0, 2.0)"])
+
+
+def test_what_a_command_removed_before_it_raised_has_the_same_place_on_every_node(node: Node) -> None:
+    node(Queue.claim, 1)
+    after_failure = node.ask(Queue.waiting)
+    claimed = node(Queue.claim, 0), node(Queue.claim, 1), node(Queue.claim, 0)
+
+    assert after_failure == ["b", "c", "a"]
+    assert (claimed[0], claimed[2]) == ("b", "a")
+    assert node.ask(Queue.waiting) == again(node).ask(Queue.waiting) == ["new", "c"]
+
+
+def test_what_a_command_removed_from_the_end_before_it_raised_is_there_again(node: Node) -> None:
+    assert node(Queue.start_over, 2).status == FAILED
+    assert node.ask(Queue.waiting) == ["a", "b", "c"]
+    assert node(Queue.start_over, 3).status == FAILED
+    assert node.ask(Queue.waiting) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("how", _FAILURES)
+def test_whatever_a_command_raises_is_its_failure_and_not_the_nodes(node: Node, how: str) -> None:
+    result: Any = node(Queue.fail, how)
+
+    assert result.status == FAILED
+    assert node.ask(Queue.waiting) == ["a", "b", "c"]
+    assert type(node.ask(Queue.stumble)) is Failure
+
+
+def test_a_key_that_was_there_stays_the_very_one_whatever_it_was_asked_for_by(node: Node) -> None:
+    """True == 1, and no snapshot could hold it for a number: putting it back once ended every node."""
+    for number in (0, 1):
+        node(Queue.group, number)
+
+    assert node(Queue.sort, 3, "no").detail == ["ValueError", "no"]
+    assert node(Queue.sort, 3) is None
+    assert node.ask(Queue.numbers) == again(node).ask(Queue.numbers) == {1: [3]}
+    assert [type(key) for key in node.ask(Queue.numbers)] == [int]
+
+
+def test_a_key_that_compares_itself_with_its_like_alone_can_be_removed(node: Node) -> None:
+    assert node(Queue.forget_seat, 3) is True
+    assert node.ask(Queue.seated) == 0
+
+
+def test_no_command_sees_the_context_of_who_sends_it(node: Node) -> None:
+    with localcontext() as context:
+        context.prec = 3
+        found = node(Queue.third)
+
+    assert found == again(node)(Queue.third)
+
+
+def test_a_result_that_only_its_type_can_read_comes_back_from_a_snapshot(node: Node) -> None:
+    session = b"s" * 16
+    node.machine.apply(entry_of(node, session, 0, None))
+    first = node.machine.apply(entry_of(node, session, 1, call(Queue.places)))
+
+    second = again(node).machine.apply(entry_of(node, session, 1, call(Queue.places)))
+
+    assert msgspec.msgpack.encode(first) == msgspec.msgpack.encode(second)
+
+
+@pytest.mark.parametrize("nested", [300, 600, 900, 980, 5000])
+def test_what_nests_too_deeply_for_any_node_gets_into_no_log(node: Node, nested: int) -> None:
+    """A field that the type doesn't know is skipped, by the log's decoder as by the port's, from another depth."""
+    price = msgspec.msgpack.encode({"cents": 5, "more": 0})[:-1] + nested * b"\x91" + b"\x00"
+    body = encode_command(NO_SESSION, 0, 0, call(Queue.pay, Price(5)))
+    wanted = body.replace(msgspec.msgpack.encode({"cents": 5}), price)
+    assert wanted != body
+
+    try:
+        node.machine.check(wanted)
+    except InvalidCommand:
+        return
+    entry = make_entry(1, 1, node.index + 1, Kind.COMMANDS, node.machine.join([wanted]), count=1, stamp=1)
+    assert below(60, lambda: node.machine.apply(entry)) == [5]
+
+
+def below(depth: int, run: Callable[[], Any]) -> Any:
+    return run() if not depth else below(depth - 1, run)
+
+
+def test_an_argument_that_its_own_class_refuses_is_refused_at_the_port(node: Node) -> None:
+    body = encode_command(NO_SESSION, 0, 0, call(Queue.pay, Price(5)))
+    wrong = body.replace(msgspec.msgpack.encode({"cents": 5}), msgspec.msgpack.encode({"cents": -5}))
+
+    with pytest.raises(InvalidCommand, match="less than nothing"):
+        node.machine.check(wrong)
+
+
+def test_state_that_no_snapshot_would_hold_is_refused_by_name() -> None:
+    with pytest.raises(InvalidArgument, match=r"Log\.lines is a list that no snapshot would hold: annotate it"):
+
+        class Log(StateMachine):
+            lines = []  # noqa: RUF012
+
+
+def entry_of(node: Node, session: bytes, sequence: int, body: Any) -> Any:
+    node.index += 1
+    packed = node.machine.join([encode_command(session, sequence, 0, body)])
+    return make_entry(1, 1, node.index, Kind.COMMANDS, packed, count=1, stamp=1 << 16)
+
+
+def test_ctrl_c_is_not_a_commands_failure(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(_FAILURES, "stop", KeyboardInterrupt())
+
+    with pytest.raises(KeyboardInterrupt):
+        node(Queue.fail, "stop")

@@ -1,0 +1,223 @@
+"""A leader knows which commands the other members' programs can read during a rolling update."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+import msgspec
+import pytest
+
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.state_machine._user.api import StateMachine, call, command
+from aegis_replication.state_machine._user.machine import machine_for
+from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands, state_format
+from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
+
+
+class Size(Enum):
+    SMALL = "s"
+    LARGE = "l"
+
+
+class MoreSizes(Enum):
+    SMALL = "s"
+    LARGE = "l"
+    HUGE = "h"
+
+
+@dataclass
+class Note:
+    text: str
+
+
+@dataclass
+class SignedNote:
+    text: str
+    by: str = ""
+
+
+def shop(receive: Callable[..., Any]) -> type[StateMachine]:
+    """A class whose command is this function."""
+    receive.__name__ = "receive"
+    return type("Shop", (StateMachine,), {"__annotations__": {"stock": int}, "stock": 0, "receive": command(receive)})
+
+
+def logged(newer: type[StateMachine], older: type[StateMachine] | None, *arguments: Any) -> list[Any]:
+    """What a leader with the class `newer` logs of a call, beside a member with `older` (None: it doesn't say)."""
+    leader = MemberPrograms(machine_for(newer))
+    leader.note_program("n2", describe_commands(machine_for(older)) if older is not None else b"")
+    asked = encode_command(NO_SESSION, 0, 0, call(newer.receive, *arguments))  # type: ignore[attr-defined]
+    found: list[Any] = msgspec.msgpack.decode(leader.complete(asked))[3]
+    return found
+
+
+def plain(self, sku: str, count: int) -> None: ...
+
+
+def with_default(self, sku: str, count: int, who: str = "nobody") -> None: ...
+
+
+def test_the_leader_fills_in_defaults_that_all_members_know() -> None:
+    assert logged(shop(with_default), shop(with_default), "tea", 1) == ["receive", "tea", 1, "nobody"]
+
+
+def test_a_parameter_that_a_member_does_not_know_stays_out_unless_it_is_given() -> None:
+    assert logged(shop(with_default), shop(plain), "tea", 1) == ["receive", "tea", 1]
+    with pytest.raises(InvalidCommand) as refused:
+        logged(shop(with_default), shop(plain), "tea", 1, "ada")
+    assert str(refused.value) == (
+        "n2 runs a program whose Shop.receive takes no `who`: start n2 with the caller's version first, or remove it "
+        "from the members if it is gone for good. Nothing was done"
+    )
+
+
+def test_what_is_given_is_logged_as_it_came() -> None:
+    def counted(self, counts: dict[str, int], who: str = "nobody") -> None: ...
+
+    _, counts, who = logged(shop(counted), shop(counted), {"b": 1, "a": 2})
+
+    assert (list(counts), who) == (["b", "a"], "nobody")
+
+
+def test_a_member_that_does_not_say_what_it_reads_gets_what_the_caller_gave() -> None:
+    assert logged(shop(with_default), None, "tea", 1) == ["receive", "tea", 1]
+
+
+def test_a_command_that_a_member_lacks_is_refused() -> None:
+    class Shop(StateMachine):
+        stock: int = 0
+
+        @command
+        def sell(self) -> None: ...
+
+    with pytest.raises(InvalidCommand, match="n2 runs a program whose Shop has no command receive"):
+        logged(shop(plain), Shop, "tea", 1)
+
+
+def taking(hint: Any) -> Callable[..., Any]:
+    def receive(self, what) -> None: ...
+
+    receive.__annotations__["what"] = hint
+    return receive
+
+
+def removed(self, sku: str) -> None: ...
+
+
+def swapped(self, count: int, sku: int) -> None: ...
+
+
+def renamed(self, what: str, count: int) -> None: ...
+
+
+def numbers(self, sku: int, count: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("newer", "older", "arguments", "why"),
+    [
+        (removed, plain, ["tea"], "Shop.receive needs `count`"),
+        (swapped, numbers, [1, 2], "Shop.receive has `sku` in the place of `count`"),
+        (renamed, plain, ["tea", 1], ""),
+        (taking(float), taking(int), [1.5], "can't take this value as `what`"),
+        (taking(float), taking(int), [1], "can't take this value as `what`"),  # 1.0 here, 1 there
+        (taking(str | None), taking(str), ["tea"], ""),
+        (taking(str | None), taking(str), [None], "can't take this value as `what`"),
+        (taking(MoreSizes), taking(Size), [MoreSizes.LARGE], ""),
+        (taking(MoreSizes), taking(Size), [MoreSizes.HUGE], "can't take this value as `what`"),
+        (taking(SignedNote), taking(Note), [SignedNote("a")], ""),
+        (taking(SignedNote), taking(Note), [SignedNote("a", "ada")], "can't take this value as `what`"),
+        (taking(dict[str, tuple[int, ...]]), taking(dict[str, list[int]]), [{"a": (1, 2)}], ""),
+    ],
+)
+def test_a_member_must_read_each_argument_as_the_leader_does(newer: Any, older: Any, arguments: Any, why: str) -> None:
+    if why:
+        with pytest.raises(InvalidCommand) as refused:
+            logged(shop(newer), shop(older), *arguments)
+        assert why in str(refused.value)
+    else:
+        assert len(logged(shop(newer), shop(older), *arguments)) == len(arguments) + 1
+
+
+def test_an_older_leader_says_that_it_is_what_has_to_be_upgraded() -> None:
+    newer = shop(with_default)
+    leader = MemberPrograms(machine_for(shop(plain)))
+    leader.note_program("n2", describe_commands(machine_for(newer)))
+    asked = encode_command(NO_SESSION, 0, 0, call(newer.receive, "tea", 1, "ada"))  # type: ignore[attr-defined]
+
+    told = leader.explain_unknown(asked, "n1")
+
+    assert (
+        told
+        == "n1, which leads, runs a program whose Shop.receive takes no `who`: start n1 with the caller's version first"
+    )
+
+
+def test_commands_of_keys_and_values_are_known_likewise() -> None:
+    """A later program may know more of them than this one."""
+    leader = MemberPrograms(machine_for())
+    asked = encode_command(NO_SESSION, 0, 0, Put(b"k", b"v"))
+    leader.note_program("n2", describe_commands(machine_for()))
+    same = leader.complete(asked)
+
+    without_put = machine_for()
+    del without_put.inner.handlers[Put]  # type: ignore[attr-defined]
+    leader.note_program("n3", describe_commands(without_put))
+
+    assert same == asked
+    with pytest.raises(InvalidCommand, match="n3 runs a program whose key-value has no command Put"):
+        leader.complete(asked)
+    leader.set_members({"n2"})
+    assert leader.complete(asked) == asked
+
+
+@pytest.mark.parametrize("description", [b"x", b"\x78\x9c", describe_commands(machine_for())[:-9]])
+def test_a_description_that_is_none_counts_as_not_told(description: bytes) -> None:
+    leader = MemberPrograms(machine_for())
+
+    leader.note_program("n2", description)
+
+    asked = encode_command(NO_SESSION, 0, 0, Put(b"k", b"v"))
+    assert leader.complete(asked) == asked
+
+
+def test_states_are_compared_between_versions_of_a_class_unless_objects_in_them_have_other_fields() -> None:
+    def holding(**attributes: Any) -> int:
+        body = {"__annotations__": attributes, "receive": command(plain), **{name: {} for name in attributes}}
+        return state_format(machine_for(type("Shop", (StateMachine,), body)))
+
+    assert holding(stock=dict[str, int]) == holding(stock=dict[str, int], prices=dict[str, float]) == holding()
+    assert holding(notes=dict[str, Note]) == holding(notes=dict[str, Note], more=dict[int, list[Note]])
+    assert holding(notes=dict[str, Note]) != holding(notes=dict[str, SignedNote])
+    assert holding() != state_format(machine_for(type("Store", (StateMachine,), {"receive": command(plain)})))
+
+
+def test_one_member_that_was_started_with_another_machine_holds_nobody_up() -> None:
+    """It stops applying. But where it may be the leader's mistake, nothing is logged that would stop the others."""
+    puts, receives = (
+        encode_command(NO_SESSION, 0, 0, each)
+        for each in (Put(b"k", b"v"), call(shop(plain).receive, "tea", 1))  # type: ignore[attr-defined]
+    )
+    members = {"n1", "n2", "n3"}
+    leader, mistaken = MemberPrograms(machine_for()), MemberPrograms(machine_for(shop(plain)))
+    for each in (leader, mistaken):
+        each.set_members(members)
+
+    leader.note_program("n3", describe_commands(machine_for(shop(plain))))
+    with pytest.raises(InvalidCommand, match="n3 replicates Shop, and the leader key-value: start all nodes with the"):
+        leader.complete(puts)  # n2 isn't known yet
+    leader.note_program("n2", describe_commands(machine_for()))
+    mistaken.note_program("n1", describe_commands(machine_for()))
+
+    assert leader.complete(puts) == puts
+    assert leader.find_own_mistake() == ""
+    assert mistaken.find_own_mistake() == ""  # n2 may have the same machine
+    mistaken.note_program("n2", describe_commands(machine_for()))
+    assert mistaken.find_own_mistake().startswith("doesn't lead: n1 replicates key-value, and this node Shop")
+    with pytest.raises(InvalidCommand, match="n1 replicates key-value, and the leader Shop"):
+        mistaken.complete(receives)
+    assert mistaken.explain_unknown(puts, "n3") == (
+        "n1 replicates key-value, and n3, which leads, Shop: start all nodes with the same state machine"
+    )
+    assert mistaken.explain_unknown(msgspec.msgpack.encode((NO_SESSION, 0, 0, [["no name"]])), "n3") == ""

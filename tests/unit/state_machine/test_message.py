@@ -1,0 +1,93 @@
+"""A command declares its footprint, limits and result, and routing, locks and permissions follow the declaration."""
+
+import msgspec
+import pytest
+
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._core.auth.permissions import _lacking_for_keys
+from aegis_replication._core.auth.rights import Rights
+from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication._core.transactions.intents import Intent, Intents
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine.commands import Batch, Count, Put, Stats, decode_result
+from aegis_replication.state_machine.footprints import locks_of
+from aegis_replication.state_machine.message import Footprint, Message
+
+DECLARED = {
+    "result": bool,
+    "footprint": lambda self: Footprint(read=(self.source,), written=(self.target,)),
+    "validate": lambda self, limits: None,
+}
+LAYOUT = Layout(ShardMap("range", [Shard(2, b"", b"m"), Shard(3, b"m")]), {})
+
+
+def define(namespace, base=Message):
+    return msgspec.defstruct("Copy", ["source", "target"], bases=(base,), namespace=namespace, tag=99)
+
+
+Copy = define(DECLARED)
+
+
+@pytest.mark.parametrize("base", [Message, Put])
+@pytest.mark.parametrize("missing", DECLARED)
+def test_an_incomplete_command_cannot_be_defined(missing, base):
+    with pytest.raises(TypeError, match=f"Copy .* must define: {missing}$"):
+        define({name: value for name, value in DECLARED.items() if name != missing}, base)
+
+
+def test_a_subclass_without_new_fields_inherits_the_declarations():
+    class OwnPut(Put):
+        pass
+
+    assert OwnPut(b"k", b"").footprint() == Footprint(written=(b"k",))
+
+
+def test_every_handled_command_is_a_message():
+    assert all(issubclass(kind, Message) for kind in shard_machine().inner.handlers)
+
+
+def test_a_result_is_decoded_as_declared():
+    assert decode_result(Copy, b"\xc3") is True
+    with pytest.raises(msgspec.ValidationError):
+        decode_result(Copy, b"\x07")
+
+
+def test_a_command_is_routed_to_the_one_shard_that_holds_its_footprint():
+    assert [LAYOUT.owner_of(each) for each in (Copy(b"a", b"b"), Copy(b"x", b"y"), Count(b"n"))] == [2, 3, 3]
+    for unroutable in (Copy(b"a", b"x"), Count(b"a"), Stats()):
+        with pytest.raises(InvalidCommand, match="keys of one shard"):
+            LAYOUT.owner_of(unroutable)
+
+
+def test_an_object_with_a_key_is_not_taken_for_an_operation():
+    with pytest.raises(InvalidCommand, match="no condition or operation"):
+        LAYOUT.ids_of_piece(msgspec.defstruct("Other", ["key"])(b"a"))
+
+
+@pytest.mark.parametrize(
+    ("held", "wanted", "is_blocked"),
+    [
+        (Put(b"a", b""), Copy(b"a", b"x"), True),
+        (Copy(b"a", b"b"), Copy(b"x", b"a"), True),
+        (Copy(b"a", b"b"), Copy(b"a", b"x"), False),
+        (Count(b"a", b"c"), Copy(b"x", b"b"), True),
+    ],
+)
+def test_locks_cover_the_whole_footprint(held, wanted, is_blocked):
+    intents, prepare = Intents(), Prepare(b"id", Batch((held,)))
+
+    intents.hold(Intent(prepare, 1, 0), locks_of(prepare))
+
+    assert intents.may_block(wanted.footprint())
+    assert (intents.holder(locks_of(wanted)) is not None) == is_blocked
+
+
+def test_permissions_cover_the_whole_footprint():
+    rights = Rights("shop", [Role("read", b"r"), Role("write", b"w")])
+
+    lacking = [_lacking_for_keys(rights, Copy(*keys)) for keys in ((b"r", b"w"), (b"x", b"w"), (b"w", b"r"))]
+
+    assert lacking == ["", "read on 'x'", "write on 'r'"]

@@ -1,0 +1,115 @@
+"""Large requests take turns, so that none has to be refused and nobody waits for a client that is slow or gone."""
+
+from typing import Any
+
+from aegis_replication._core.protocol.wire import COMMAND, OK, REPLY_HEAD, encode_reply, encode_request
+from aegis_replication.transport.accepted_client import PortLimits
+from aegis_replication.transport.large_requests import TURN_BYTES
+
+LARGE = b"v" * 90_000
+READ_BYTES = 256 * 1024  # one read of a socket may bring several requests, whole
+ONE_AT_A_TIME = PortLimits(large_request_bytes=100_000)
+
+
+def numbers(sandbox: Any) -> list[int]:
+    """The requests that reached the node."""
+    return [request.number for _, request in sandbox.heard.requests]
+
+
+def put(client: Any, *packets: bytes) -> None:
+    """Send without waiting: the node may not read it yet."""
+    client.writer.write(b"".join(packets))
+
+
+def answer(sandbox: Any, port: Any, number: int) -> None:
+    connection = next(connection for connection, request in sandbox.heard.requests if request.number == number)
+    port.reply(connection, encode_reply(number, OK, b"\xc0"))
+
+
+async def test_a_large_request_waits_unread_until_there_is_room_and_small_ones_pass(sandbox: Any, until: Any) -> None:
+    port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
+    clients = [await sandbox.client(port.address) for _ in range(3)]
+
+    put(clients[0], encode_request(COMMAND, 1, 10, LARGE))
+    await until(lambda: numbers(sandbox) == [10])
+    put(clients[1], encode_request(COMMAND, 1, 11, LARGE))
+    await until(lambda: len(port.large.awaiting) == 2)
+    put(clients[2], encode_request(COMMAND, 1, 12, b"small"))
+    await until(lambda: numbers(sandbox) == [10, 12])
+    answer(sandbox, port, 10)
+
+    await until(lambda: numbers(sandbox) == [10, 12, 11])
+
+
+async def test_many_large_requests_of_one_connection_are_taken_one_after_another(sandbox: Any, until: Any) -> None:
+    port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
+    client = await sandbox.client(port.address)
+    put(client, *(encode_request(COMMAND, 1, number, LARGE) for number in range(1, 31)))
+
+    for number in range(1, 31):
+        await until(lambda number=number: number in numbers(sandbox))
+        assert port.large.under_way <= ONE_AT_A_TIME.large_request_bytes + READ_BYTES
+        answer(sandbox, port, number)
+
+    assert numbers(sandbox) == [*range(1, 31)]
+    assert port.large.under_way == 0
+
+
+async def test_a_client_that_stalls_within_a_request_holds_up_nobody(sandbox: Any, until: Any) -> None:
+    port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
+    stalled, other = await sandbox.client(port.address), await sandbox.client(port.address)
+    put(stalled, encode_request(COMMAND, 1, 1, LARGE)[:1000])
+    await until(lambda: port.large.under_way)
+    put(other, encode_request(COMMAND, 1, 2, LARGE))
+    await until(lambda: len(port.large.awaiting) == 2)
+
+    port.check_deadlines()
+    port.check_deadlines()
+
+    await until(lambda: numbers(sandbox) == [2])
+
+
+async def test_clients_that_leave_give_their_room_back(sandbox: Any, until: Any) -> None:
+    port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
+    clients = [await sandbox.client(port.address) for _ in range(3)]
+    put(clients[0], encode_request(COMMAND, 1, 1, LARGE))
+    await until(lambda: numbers(sandbox) == [1])
+    put(clients[1], encode_request(COMMAND, 1, 2, LARGE))
+    await until(lambda: len(port.large.awaiting) == 2)
+
+    clients[0].close()
+
+    await until(lambda: numbers(sandbox) == [1, 2])
+    clients[1].close()
+    await until(lambda: len(port.open_connections) == 1)
+    assert port.large.under_way == 0
+
+
+async def test_a_client_whose_request_waits_gets_signs_of_life(sandbox: Any, until: Any) -> None:
+    """Without them it would look for another leader, and send everything again."""
+    port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
+    client = await sandbox.client(port.address)
+    put(client, encode_request(COMMAND, 1, 1, LARGE))
+    await until(lambda: numbers(sandbox) == [1])
+
+    port.large.send_signs_of_life()
+
+    _, _, number, status = REPLY_HEAD.unpack(await client.read(REPLY_HEAD.size))
+    assert (number, status) == (0, OK)
+
+
+async def test_the_node_takes_a_turn_before_more_is_read_of_large_requests(sandbox: Any, until: Any) -> None:
+    port = await sandbox.clients_port()
+    clients = [await sandbox.client(port.address) for _ in range(2)]
+    packets = [encode_request(COMMAND, 1, number, LARGE) for number in (1, 2)]
+    for client, packet in zip(clients, packets, strict=True):
+        put(client, packet[:1000])
+    await until(lambda: len(port.large.arriving) == 2)
+
+    port.large.on_bytes(TURN_BYTES)
+    during = [share.connection.transport.is_reading() for share in port.large.arriving]
+    for client, packet in zip(clients, packets, strict=True):
+        put(client, packet[1000:])
+
+    assert during == [False, False]
+    await until(lambda: sorted(numbers(sandbox)) == [1, 2])

@@ -1,0 +1,46 @@
+"""Strangers and clients leave room for peers, and requests without values are small."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.http.connection import HttpLimits
+from aegis_replication.transport import tcp_clients
+from aegis_replication.transport.accepted_client import SMALL_REQUEST_BYTES, AcceptedClient
+from aegis_replication.transport.tcp_peers import UNIDENTIFIED_MAX
+
+
+async def test_a_flood_from_one_address_pushes_out_only_its_own_connections(sandbox):
+    port, peer = await sandbox.peers_port({}), Mock(remote="peer")
+    flood = [Mock(remote="flood") for _ in range(UNIDENTIFIED_MAX)]
+
+    for connection in (peer, *flood):
+        port.on_connected(connection)
+
+    assert [each for each in (peer, *flood) if each.abort.called] == flood[:1]
+
+
+async def test_full_ports_leave_descriptors_for_peers_and_the_log(sandbox, monkeypatch):
+    monkeypatch.setattr(tcp_clients, "descriptors_max", lambda: 1024)
+    port, http = await sandbox.clients_port(), HttpLimits()
+
+    clients = next(count for count in range(1024) if port.on_connected(AcceptedClient(port)))
+    port.open_connections.clear()
+    port._all_closed.set()
+
+    strangers = tcp_clients.SURPLUS_MAX + UNIDENTIFIED_MAX + http.connections + http.surplus
+    assert 1024 - clients - strangers == tcp_clients.DESCRIPTORS_KEPT
+
+
+@pytest.mark.parametrize(("kind", "cut"), [(wire.STATUS, 0), (wire.LOGIN, 4), (wire.ACCESS, 10)])
+async def test_a_request_without_values_is_refused_by_its_head_when_it_is_large(sandbox, kind, cut):
+    port = await sandbox.clients_port()
+    port.own = sandbox.own(role="client", limits=wire.Limits())
+    client = await sandbox.client(port.address)
+    head, accepted = wire.REQUEST_START.pack(SMALL_REQUEST_BYTES + 1, kind, 1, 7), port.connections[1]
+
+    accepted.data_received(head[:cut])
+    accepted.data_received(head[cut:])
+
+    assert wire.decode_reply((await client.read_to_end())[4:])[:2] == (7, wire.LIMIT_EXCEEDED)

@@ -1,0 +1,87 @@
+"""Clients and peers are told addresses at which they reach the node, and not themselves."""
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from aegis_replication._core.protocol.wire import Hello
+from aegis_replication._server.assembly import make_node
+from aegis_replication.config.loading import load_config
+from aegis_replication.errors import ConfigError
+from aegis_replication.transport.addresses import advertised_address, is_unreachable, is_wildcard
+
+PEERS = "n1=10.0.0.1:7481,n2=10.0.0.2:7481,n3=10.0.0.3:7481"
+
+
+def config_of(**flags: Any) -> Any:
+    """Node n1 of three, with these settings of [node]."""
+    node = {f"node.{key}": value for key, value in flags.items()}
+    settings = {"cluster.node_id": "n1", "cluster.peers": PEERS, "node.insecure": True, **node}
+    return load_config(flags=settings, environment={})
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "::", "0", "0.0", "::ffff:0.0.0.0", "0:0:0:0:0:0:0:0"])
+def test_every_spelling_of_all_addresses_is_one(host: str) -> None:
+    assert is_wildcard(host)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1", "n1", "n1.test", "10.0.0.0", "::ffff:10.0.0.1"])
+def test_an_address_of_one_machine_is_no_wildcard(host: str) -> None:
+    assert not is_wildcard(host)
+
+
+@pytest.mark.parametrize("listen", ["0.0.0.0:7480", "[::]:7480"])
+def test_a_node_that_listens_on_all_addresses_is_told_where_its_peers_reach_it(listen: str) -> None:
+    assert config_of(listen=listen).advertise == "10.0.0.1:7480"
+
+
+def test_what_is_set_is_told() -> None:
+    assert config_of(listen="0.0.0.0:7480", advertise="db-1.test:80").advertise == "db-1.test:80"
+    assert config_of(peer_listen="0.0.0.0:7481", peer_advertise="db-1.test:81").peer_advertise == "db-1.test:81"
+
+
+def test_a_port_beside_one_on_loopback_says_nothing_about_other_machines() -> None:
+    assert advertised_address("0.0.0.0:7480", "127.0.0.1:7481") == ""
+    assert advertised_address("0.0.0.0:7480", "[::]:7481") == ""
+    assert advertised_address("0.0.0.0:7480", "") == ""
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"advertise": "0.0.0.0:7480"}, r"node\.advertise = '0\.0\.0\.0:7480': stands for all addresses"),
+        ({"peer_advertise": "[::]:7481"}, r"node\.peer_advertise = '\[::\]:7481': stands for all addresses"),
+    ],
+)
+def test_an_address_that_leads_each_caller_to_itself_is_refused_by_name(flags: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        config_of(**flags)
+
+
+def test_where_nothing_says_how_clients_reach_one_of_several_nodes_it_is_asked_for() -> None:
+    on_loopback = {"cluster.node_id": "a", "cluster.peers": "a=127.0.0.1:1,b=127.0.0.1:2", "node.insecure": True}
+
+    with pytest.raises(ConfigError, match=r"node\.listen = '0\.0\.0\.0:7480': clients can't connect.*--advertise"):
+        load_config(flags={**on_loopback, "node.listen": "0.0.0.0:7480"}, environment={})
+
+
+async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hello = Hello("client", 1, 1, cluster="aegis")
+    monkeypatch.setattr("aegis_replication._server.assembly.greet_cluster", AsyncMock(return_value=hello))
+    flags = {
+        "cluster.node_id": "n1",
+        "cluster.join": "127.0.0.1:1",
+        "node.data": str(tmp_path / "n1"),
+        "node.listen": "127.0.0.1:0",
+        "node.peer_listen": "127.0.0.1:0",
+    }
+
+    node = await make_node(load_config(flags=flags, environment={}))
+    await node.start()
+    port, peers, told = node.client_ports[0], node.peer_transport, node.options.introduction
+    await node.stop()
+
+    assert (told.client_address, told.peer_address) == (port.address, peers.address)
+    assert not is_unreachable(port.address)
