@@ -89,7 +89,7 @@ MESSAGES = [
 ]
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
 COMMANDS = samples_of(
-    tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Settling]
+    tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution]
 )
 QUERIES = samples_of(commands.Query | two_phase.Unsettled)
 ORDERS = {
@@ -108,7 +108,7 @@ check_rights = partial(Permissions(has_keys=True, is_sharded=False).check, Right
 
 def _handshake(data: bytes) -> None:
     if hello := PacketBuffer().take_hello(data):
-        wire.read_introduction(hello)
+        wire.read_peer_info(hello)
 
 
 def _packets(data: bytes) -> None:

@@ -14,7 +14,7 @@ from aegis_replication._core.consensus.messages import (
     SnapshotReply,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import (
     CheckedRaft,
@@ -75,7 +75,7 @@ def test_it_never_stands_for_election() -> None:
 def test_it_asks_everybody_for_a_state_that_reaches_as_far_as_the_lost_one() -> None:
     raft = damaged()
     for peer in ("b", "c"):
-        raft.on_introduction(peer, Introduction(1, f"{peer}.test:7481", format_highest=2))
+        raft.on_introduction(peer, PeerInfo(1, f"{peer}.test:7481", format_highest=2))
     settle(raft)
 
     raft.tick(1.0)

@@ -14,7 +14,7 @@ from aegis_replication._core.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import EntryId, ReplicatedLog
 from tests.support.raft_replicas import (
     append,
@@ -33,7 +33,7 @@ from tests.support.raft_replicas import (
 )
 
 LOG = (1, 1, 2, 2, 2)
-OLD, NEW = Introduction(), Introduction(format_highest=2)
+OLD, NEW = PeerInfo(), PeerInfo(format_highest=2)
 
 
 def wanted(*ids: tuple[int, int]) -> EntriesWanted:

@@ -8,7 +8,7 @@ from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration, make_configuration
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, InstallSnapshot
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import ConfigError, IncompatibleVersion
 from aegis_replication.log import FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup, SnapshotMeta
 from tests.support.raft_replicas import (
@@ -23,10 +23,10 @@ from tests.support.raft_replicas import (
     time_out,
 )
 
-OLD, NEW = Introduction(), Introduction(format_highest=2)
+OLD, NEW = PeerInfo(), PeerInfo(format_highest=2)
 
 
-def led(*, a: Introduction = NEW, b: Introduction = NEW, c: Introduction | None = NEW):
+def led(*, a: PeerInfo = NEW, b: PeerInfo = NEW, c: PeerInfo | None = NEW):
     """A leader `a` of a, b, c who have said this of themselves."""
     raft = replicating()
     for node, told in (("a", a), ("b", b), ("c", c)):
@@ -113,7 +113,7 @@ def test_a_learner_holds_it_back_as_a_voter_does() -> None:
 
 
 def test_one_entry_raises_the_format_by_several_steps() -> None:
-    newest = Introduction(format_highest=FORMAT_HIGHEST)
+    newest = PeerInfo(format_highest=FORMAT_HIGHEST)
     raft = led(a=newest, b=newest, c=newest)
 
     beat(raft)
@@ -122,7 +122,7 @@ def test_one_entry_raises_the_format_by_several_steps() -> None:
 
 
 def test_the_format_rises_only_as_far_as_the_oldest_program_knows() -> None:
-    later = Introduction(format_highest=9)
+    later = PeerInfo(format_highest=9)
     raft = led(a=NEW, b=later, c=later)
 
     for _ in range(3):
@@ -188,7 +188,7 @@ def test_a_peer_that_can_not_read_the_format_is_not_spoken_with() -> None:
     refusal = raft.configurations.member_refusal
 
     assert "b knows formats up to 1, this group writes format 2" in refusal("b", OLD).reason
-    assert "up to 1" in refusal("b", Introduction(configuration=EntryId(9, 99))).reason, "whatever else it knows"
+    assert "up to 1" in refusal("b", PeerInfo(configuration=EntryId(9, 99))).reason, "whatever else it knows"
     assert refusal("b", NEW) is None
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.consensus.messages import AppendReply, RequestVote, TimeoutNow
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import ChangePending, ChangeRefused, NotLeader, Overloaded, UnknownMember
 from tests.support.raft_cluster import Cluster
 from tests.support.raft_replicas import append, only, replica, replicating, settle, time_out, told
@@ -69,7 +69,7 @@ def test_a_target_that_needs_too_long_is_given_up() -> None:
     settle(raft)
 
     assert raft.is_leader
-    assert raft.handover is None
+    assert raft.leadership_transfer is None
     assert raft.may_propose
 
 
@@ -102,7 +102,7 @@ def test_asking_again_changes_nothing() -> None:
     """Operators repeat themselves."""
     raft = replicating()
     raft.transfer("a")
-    assert raft.handover is None, "it leads already"
+    assert raft.leadership_transfer is None, "it leads already"
 
     raft.transfer("b")
     raft.transfer("b")
@@ -115,7 +115,7 @@ def test_asking_again_changes_nothing() -> None:
 def test_a_target_that_can_not_lead_is_refused_by_name() -> None:
     """Strangers, learners, the silent, and those that never lead."""
     raft = replicating(voters="abc", learners="x")
-    raft.on_introduction("c", Introduction(priority=0))
+    raft.on_introduction("c", PeerInfo(priority=0))
     with pytest.raises(UnknownMember, match="z is not a member"):
         raft.transfer("z")
     with pytest.raises(UnknownMember, match="x is a learner"):
@@ -154,8 +154,8 @@ def test_only_the_own_leader_may_tell_a_follower_to_stand() -> None:
 def test_leadership_goes_to_the_highest_priority_that_is_level() -> None:
     """Thesis §3.10: leaders may prefer a server that is better placed."""
     raft = replicating()
-    raft.on_introduction("b", Introduction(priority=5))
-    raft.on_introduction("c", Introduction(priority=3))
+    raft.on_introduction("b", PeerInfo(priority=5))
+    raft.on_introduction("c", PeerInfo(priority=3))
     sent = []
     for _ in range(80):
         time_out(raft)
@@ -215,7 +215,7 @@ def test_priority_0_stands_when_nobody_else_has_led_for_long() -> None:
     """If it holds the only whole log, nobody else could ever be elected. It makes way as soon as it can."""
     cluster = ReluctantC("abc")
     for one in "abc":
-        cluster[one].on_introduction("c", Introduction(priority=0))
+        cluster[one].on_introduction("c", PeerInfo(priority=0))
     cluster.elect("a")
     cluster.cut("a", "b")
     cluster.put(b"b misses this")
@@ -234,7 +234,7 @@ def test_priority_0_stands_when_nobody_else_has_led_for_long() -> None:
 def test_a_preferred_node_that_does_not_take_over_is_asked_less_and_less() -> None:
     """Each attempt costs up to an election timeout without writes."""
     raft = replicating()
-    raft.on_introduction("b", Introduction(priority=5))
+    raft.on_introduction("b", PeerInfo(priority=5))
     attempts, was_open = [], True
     for beat in range(2_000):
         time_out(raft)

@@ -5,7 +5,7 @@ import pytest
 from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove, Replace, SetAddress
 from aegis_replication._core.consensus.configuration import decode_configuration, make_configuration
 from aegis_replication._core.consensus.messages import AppendReply, TimeoutNow, VoteReply
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import (
     ChangePending,
     InvalidArgument,
@@ -176,7 +176,7 @@ def test_a_learner_is_promoted_by_itself_once_it_is_level() -> None:
 def test_what_another_data_directory_acknowledged_does_not_count() -> None:
     """The other directory answered before the log named one. If that counted, the named one would vote too early."""
     raft = with_learner()
-    raft.on_introduction("x", Introduction(7))
+    raft.on_introduction("x", PeerInfo(7))
 
     raft.propose_change(AddLearner("x", incarnation=8))
     acknowledge(raft, "b")
@@ -409,7 +409,7 @@ def test_a_removed_leader_begins_no_further_change() -> None:
     settle(raft)
     last = raft.log.last_index
     # The leader's next step, as soon as it may be taken.
-    raft.on_introduction("b", Introduction(peer_address="b.test:7482"))
+    raft.on_introduction("b", PeerInfo(peer_address="b.test:7482"))
 
     acknowledge(raft, "b", "c")
     with pytest.raises(ChangePending, match="a is no voter any more"):

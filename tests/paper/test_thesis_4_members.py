@@ -3,7 +3,7 @@
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.consensus.configuration import Configuration, make_configuration
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import (
     CONFIGURATION,
@@ -70,7 +70,7 @@ def test_a_node_of_a_later_configuration_is_listened_to() -> None:
     raft = replica(term=2, log=(1, 2))
     assert told(raft, "y", append(3, (2, 2), [3])) == []
 
-    raft.on_introduction("y", Introduction(configuration=EntryId(2, 40)))
+    raft.on_introduction("y", PeerInfo(configuration=EntryId(2, 40)))
     told(raft, "y", append(3, (2, 2), [3]))
 
     assert raft.leader == "y"
@@ -82,8 +82,8 @@ def test_what_a_node_says_of_its_address_is_newer_than_what_the_log_says() -> No
     addresses = {"a": "h:1", "b": "h:2", "c": "h:3"}
     configuration = make_configuration("abc", addresses=addresses)
     raft = replica(entries=[entry(1, 1, configuration.encode(), kind=CONFIGURATION, count=0)])
-    raft.on_introduction("b", Introduction(peer_address="g:2"))
-    raft.on_introduction("c", Introduction())
+    raft.on_introduction("b", PeerInfo(peer_address="g:2"))
+    raft.on_introduction("c", PeerInfo())
 
     assert raft.peer_addresses == {"b": "g:2", "c": "h:3"}
 
@@ -92,10 +92,10 @@ def test_a_node_that_knows_no_later_configuration_is_a_stranger() -> None:
     """A removed node has an earlier one, and nothing to say."""
     raft = replica(term=2, log=(1, 2))
 
-    raft.on_introduction("y", Introduction(configuration=EntryId(1, 1)))
+    raft.on_introduction("y", PeerInfo(configuration=EntryId(1, 1)))
 
     assert told(raft, "y", append(3, (2, 2), [3])) == []
-    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 1))).reason
+    assert "not a member" in raft.configurations.member_refusal("y", PeerInfo(configuration=EntryId(1, 1))).reason
 
 
 def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> None:
@@ -103,14 +103,14 @@ def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> Non
     payloads = [make_configuration("abc", learners=learners).encode() for learners in ("", "z")]
     raft = replica(entries=[entry(2, n, payload, kind=CONFIGURATION, count=0) for n, payload in enumerate(payloads, 1)])
 
-    assert raft.configurations.member_refusal("y", Introduction(configuration=EntryId(3, 1))) is None
-    assert "not a member" in raft.configurations.member_refusal("y", Introduction(configuration=EntryId(1, 9))).reason
+    assert raft.configurations.member_refusal("y", PeerInfo(configuration=EntryId(3, 1))) is None
+    assert "not a member" in raft.configurations.member_refusal("y", PeerInfo(configuration=EntryId(1, 9))).reason
 
 
 def test_a_guest_is_a_stranger_again_once_its_configuration_is_here() -> None:
     """A guest is listened to because it has a later configuration. Once that is here, it has nothing new to tell."""
     raft = replica(term=2, log=(1, 2))
-    raft.on_introduction("y", Introduction(configuration=EntryId(2, 3)))
+    raft.on_introduction("y", PeerInfo(configuration=EntryId(2, 3)))
     payload = make_configuration("abc", learners="z").encode()
 
     told(raft, "b", AppendEntries(2, EntryId(2, 2), 0, 0, (entry(2, 3, payload, kind=CONFIGURATION, count=0),)))
@@ -124,9 +124,9 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
     raft = replica(entries=[entry(1, 1, payload, kind=CONFIGURATION, count=0)])
     refusal = raft.configurations.member_refusal
 
-    assert refusal("b", Introduction(7)) is None
-    assert "forgotten its votes" in refusal("b", Introduction(8)).reason
-    assert refusal("b", Introduction(8, configuration=EntryId(1, 9))) is None, "added anew, as we have not heard yet"
+    assert refusal("b", PeerInfo(7)) is None
+    assert "forgotten its votes" in refusal("b", PeerInfo(8)).reason
+    assert refusal("b", PeerInfo(8, configuration=EntryId(1, 9))) is None, "added anew, as we have not heard yet"
 
 
 # --- what members say of themselves ---------------------------------------------------------------------------------
@@ -135,8 +135,8 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
 def test_a_leader_logs_what_members_say_of_themselves() -> None:
     """Incarnations protect, addresses let the others find them."""
     raft = replicating()
-    raft.on_introduction("a", Introduction(1, "h:1"))
-    raft.on_introduction("b", Introduction(2, "h:2"))
+    raft.on_introduction("a", PeerInfo(1, "h:1"))
+    raft.on_introduction("b", PeerInfo(2, "h:2"))
 
     time_out(raft)
     let_commit(raft)
@@ -148,11 +148,11 @@ def test_a_leader_logs_what_members_say_of_themselves() -> None:
 def test_a_known_incarnation_is_never_replaced_by_what_a_node_says() -> None:
     """Only an operator may decide that a voter's promises are void."""
     raft = replicating()
-    raft.on_introduction("b", Introduction(2, "h:2"))
+    raft.on_introduction("b", PeerInfo(2, "h:2"))
     time_out(raft)
     let_commit(raft)
 
-    raft.on_introduction("b", Introduction(3, "elsewhere:9"))
+    raft.on_introduction("b", PeerInfo(3, "elsewhere:9"))
     time_out(raft)
     let_commit(raft)
 
@@ -163,7 +163,7 @@ def test_a_known_incarnation_is_never_replaced_by_what_a_node_says() -> None:
 def test_what_a_node_said_before_it_was_removed_is_forgotten() -> None:
     """The next node under its name may be another one."""
     raft = replicating()
-    raft.on_introduction("c", Introduction(5))
+    raft.on_introduction("c", PeerInfo(5))
     time_out(raft)
     let_commit(raft)
     raft.propose_change(Remove("c"))

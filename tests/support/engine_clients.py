@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import Commit, Prepare, Settling
+from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution
 from aegis_replication._server.node.probes import _replica_status
 from aegis_replication.errors import Unavailable
 from aegis_replication.state_machine.commands import Command
@@ -17,7 +17,7 @@ from tests.support.fake_nodes import Connection
 from tests.support.sharded_engines import STEP_MS, ShardedEngines
 from tests.support.virtual_time import run
 
-_COMMAND = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
+_COMMAND = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
 
 
 def story(test, **settings):

@@ -8,7 +8,7 @@ import msgspec
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects, ReadChunk, RoleChanged, SaveSnapshot, StoreChunk
@@ -54,7 +54,7 @@ class Engines:
             )
             for peer in self.names:
                 if peer != name:
-                    self.engines[name].handle(PeerConnected(peer, Introduction(client_address=f"{peer}:7480")))
+                    self.engines[name].handle(PeerConnected(peer, PeerInfo(client_address=f"{peer}:7480")))
         self.cut: set[str] = set()  # who can't be reached
         self.ahead_ms: dict[str, float] = {}  # by how much a node's wall clock is wrong
         self.held: dict[str, list[LogWrite]] = {}  # disks that don't finish: name -> what they have not finished
@@ -124,7 +124,7 @@ class Engines:
             for name in self.names:
                 effects = self.engines[name].take_effects()
                 if effects.leased:
-                    self.engines[name].settle_leased(effects, self.now_ms)
+                    self.engines[name].release_leased(effects, self.now_ms)
                 busy = busy or bool(effects) or self.engines[name].has_more
                 if effects:
                     self._carry_out(name, effects)

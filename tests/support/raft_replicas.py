@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._core.consensus.invariants import Marks, check
+from aegis_replication._core.consensus.invariants import Watermarks, check
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
@@ -39,7 +39,7 @@ class CheckedRaft(Raft):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self.marks: Marks = check(self)
+        self.marks: Watermarks = check(self)
 
     def _checked(self) -> None:
         self.marks = check(self, self.marks)

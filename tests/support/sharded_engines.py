@@ -8,7 +8,7 @@ import msgspec
 
 from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import encode_admin
 from aegis_replication._core.protocol.management import MoveReplica, SplitShard, encode_management
@@ -64,7 +64,7 @@ class ShardedEngines:
         if is_new:
             self.disks[name] = MemoryStorage(Identity("aegis", name, next(self._numbers), joins=joins))
         disk = self.disks[name]
-        introduction = Introduction(
+        introduction = PeerInfo(
             disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
         )
         options = NodeOptions(config=RaftConfig(name, self.founders), introduction=introduction)
@@ -209,7 +209,7 @@ class ShardedEngines:
             is_busy = False
             for name, engine in self.engines.items():
                 if effects := engine.take_effects():
-                    engine.settle_leased(effects, self.now_ms)
+                    engine.release_leased(effects, self.now_ms)
                     self._carry_out(name, effects)
                 is_busy = is_busy or bool(effects) or engine.has_more
             if not is_busy:

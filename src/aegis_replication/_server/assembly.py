@@ -15,7 +15,7 @@ from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.node import Node, NodeOptions
@@ -306,10 +306,10 @@ def make_introduction(
     *,
     client_address: str,
     peer_address: str,
-) -> Introduction:
+) -> PeerInfo:
     """Return what a node says of itself when it starts, on this storage and with this machine."""
     founding = founding_settings(shards, storage.identity)
-    return Introduction(
+    return PeerInfo(
         incarnation=storage.identity.incarnation,
         client_address=client_address,
         peer_address=peer_address,

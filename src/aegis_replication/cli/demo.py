@@ -16,7 +16,7 @@ from aegis_replication._tools.demo.check import Proof, prove
 from aegis_replication._tools.demo.cluster import can_serve_http, demo_cluster, is_empty
 from aegis_replication._tools.demo.control import ask_running
 from aegis_replication._tools.demo.playground import Playground
-from aegis_replication._tools.demo.shard_check import NodeChanges, ShardFigures
+from aegis_replication._tools.demo.shard_check import NodeChanges, ShardMetrics
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
@@ -260,7 +260,7 @@ def _print_proof(proof: Proof, output: str) -> None:
         say("FAILED: " + "; ".join(_failures(proof)))
 
 
-def _shard_lines(figures: ShardFigures) -> dict[str, Any]:
+def _shard_lines(figures: ShardMetrics) -> dict[str, Any]:
     """Return the figures that were measured on shards."""
     return {name: value for name, value in msgspec.structs.asdict(figures).items() if value is not None}
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication._server.offline.quarantine import set_aside as move_aside
+from aegis_replication._server.offline.quarantine import quarantine as move_aside
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
@@ -93,7 +93,7 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
 
 
 @app.command(help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
-def set_aside(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
+def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
     """Keep a directory that can't be repaired aside, so that its node comes back empty and is added anew.
 
     For a node that refuses to start since its log or its identity is damaged beyond repair, and only while a majority

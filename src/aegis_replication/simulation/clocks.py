@@ -170,7 +170,10 @@ class ClockFaults:
 
     def _deafen_when_sent(self, host: Host, patience_ms: int) -> None:
         roles = [replica.raft.current_role for replica in host.engine.replicas.values()] if host.is_up else []
-        if any(isinstance(role, Leader) and role.handover is not None and role.handover.is_sent for role in roles):
+        if any(
+            isinstance(role, Leader) and role.leadership_transfer is not None and role.leadership_transfer.is_sent
+            for role in roles
+        ):
             for other in self._others(host):
                 self._cluster.cut(other.node, host.node)
             timeout_ms = host.settings.config.election_timeout_min_ms

@@ -22,7 +22,7 @@ from aegis_replication._core.replica.events import PeerDisconnected
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvalidArgument, InvariantBroken, OutcomeUnknown, Unavailable
 from aegis_replication.log import FORMAT_HIGHEST, EntryId
-from aegis_replication.simulation.checkers.invariants import Watch
+from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.simulation.cluster_state import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
@@ -52,7 +52,7 @@ class Cluster:
     The nodes start at once. All times are virtual milliseconds. The same arguments and calls always give the same run.
     """
 
-    _watch_type: type[Watch] = Watch
+    _watch_type: type[InvariantChecker] = InvariantChecker
     _host_type: type[Host] = Host
     _client_type: type[Client] = Client
     _directory_format = FORMAT_FIRST
@@ -95,7 +95,7 @@ class Cluster:
             lambda: subject.make_model(sessions_max, idle_ms),
         )
         self._config, self._groups, self._speed = config, tuple(groups), speed
-        self._flush_aside = flush_aside
+        self._flush_in_background = flush_aside
         self._limits = msgspec.structs.replace(
             limits or ReplicaLimits(frame_bytes=segment_bytes // 4), compare_every_ms=compare_every_ms
         )
@@ -120,7 +120,7 @@ class Cluster:
             self._groups,
             self.watch.make_machine,
             self._open_storage,
-            aside=self._flush_aside,
+            aside=self._flush_in_background,
             limits=self._limits,
         )
         settings.lease_ms, settings.clock_error = self._lease_ms, self._clock_error

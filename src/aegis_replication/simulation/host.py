@@ -8,7 +8,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
@@ -126,7 +126,7 @@ class Host:
         self.flushes = 0
         self.connections: dict[NodeId, ProcessId] = {}  # by peer: the process that it is connected with
         self.peers: dict[NodeId, str] = {}  # the nodes that its engine wants connections with
-        self.told_introduction = Introduction()  # what its engine wants handshakes to say
+        self.told_introduction = PeerInfo()  # what its engine wants handshakes to say
         self._had_log = False  # what handshakes say of the log while the node is down
         self._random: Random = clock.random(f"node {node}")
         self._turn: Turn
@@ -229,12 +229,12 @@ class Host:
     # --- connections with peers ---
 
     @property
-    def introduction(self) -> Introduction:
+    def introduction(self) -> PeerInfo:
         """What the node says of itself in a handshake. While it isn't up, members and cluster are missing."""
         if self.is_up:
             return self.told_introduction
         config = self.settings.config
-        return Introduction(
+        return PeerInfo(
             self.incarnation,
             peer_address=f"{self.node}.test:7481",
             client_address=f"{self.node}:clients",

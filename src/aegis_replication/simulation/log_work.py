@@ -6,7 +6,7 @@ A flush takes virtual time. Inline it blocks the process; aside, the process han
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from aegis_replication._core.replica.events import Persisted, RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged, Persisted
 from aegis_replication.log import LogWrite
 from aegis_replication.simulation.checkers.log_size import LogSizeChecker
 from aegis_replication.storage.backlog import Backlog
@@ -98,9 +98,9 @@ class LogWork:
         """Have `writes` flushed aside, as soon as no earlier flush is under way."""
         self._unflushed.extend(writes)
         if not self._flushing:
-            self._flush_aside()
+            self._flush_in_background()
 
-    def _flush_aside(self) -> None:
+    def _flush_in_background(self) -> None:
         """Begin to flush all that was written so far, while the process goes on."""
         host = self._host
         self._flushing, self._unflushed = self._unflushed, []
@@ -122,7 +122,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, []
         self._answer_durable(flushed)
         if self._unflushed:
-            self._flush_aside()
+            self._flush_in_background()
 
     # --- after a turn ---
 
@@ -132,13 +132,13 @@ class LogWork:
         host.storage.maintain()
         self._size_checker.check()
         written = [writes for writes, _ in self._backlog.retry()]
-        news = self._backlog.room_change()
+        news = self._backlog.space_change()
         for writes in written:
             (self._queue_flush if host.settings.aside else self._answer_durable)(writes)
         if news is not None:
             host.trace.note(host.node, "has room for", news[0])
             host.disk.faults["disk_regained"] += news[0] is None
-            host.queue_answer(RoomChanged(*news))
+            host.queue_answer(DiskSpaceChanged(*news))
 
     def mark_when_quiet(self) -> None:
         """Write a mark record if the log has been quiet for long enough. It shows that the last batch was flushed."""

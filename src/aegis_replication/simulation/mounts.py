@@ -69,7 +69,7 @@ class Mounts:
         host = cluster.hosts[node]
         disk, incarnation = host.disk, host.incarnation
         cluster.crash(node, losing="nothing")
-        put_back = cluster.watch.set_aside(node)
+        put_back = cluster.watch.quarantine(node)
         cluster.wipe(node)
 
         def mount_own() -> None:

@@ -98,9 +98,9 @@ class Operator:
         wish = task.requests[0]
         kind, body = wish if isinstance(wish, Question) else (wire.ADMIN, encode_admin(wish))
         self._send(self.site, self.target, wire.encode_request(kind, self.group, self._turn, body))
-        self._clock.after(ATTEMPT_MS, self._look_after, self._turn)
+        self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._turn)
 
-    def _look_after(self, turn: int) -> None:
+    def _retry_on_timeout(self, turn: int) -> None:
         if turn == self._turn and self.tasks:  # no answer came
             self.target = None
             self._attempt()

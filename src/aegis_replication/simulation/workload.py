@@ -266,7 +266,9 @@ class Client:
         else:
             packet = self._packet(wire.COMMAND, group, number, self._command(waiting))
         self.send(self.site, target, packet)
-        self.clock.after(self.timeout_ms * (0.7 + 0.6 * self._random.random()), self._look_after, number, waiting.turn)
+        self.clock.after(
+            self.timeout_ms * (0.7 + 0.6 * self._random.random()), self._retry_on_timeout, number, waiting.turn
+        )
 
     def _draw_node(self, group: GroupId) -> NodeId:
         """Return a node to ask about `group`, when no leader is known or none is needed."""
@@ -283,7 +285,7 @@ class Client:
         alike = [each.sequence for each in self.pending.values() if each.session is session and each.sequence]
         return ask.encode_command(session.name, sequence, min(alike) if sequence else 0, waiting.asked.body)
 
-    def _look_after(self, number: int, turn: int) -> None:
+    def _retry_on_timeout(self, number: int, turn: int) -> None:
         waiting = self.pending.get(number)
         if waiting is not None and waiting.turn == turn:  # no answer came
             if not waiting.asked.is_anywhere:

@@ -21,7 +21,7 @@ class Backlog:
         self._storage, self._write = storage, write
         # Writes that wait, oldest first. The storage has gathered the first already, and expects it again.
         self._waiting: deque[Sequence[LogWrite]] = deque()
-        # The room at the last call of `room_change`; None: the disk wasn't full.
+        # The room at the last call of `space_change`; None: the disk wasn't full.
         self._told_bytes: int | None = None
 
     def __bool__(self) -> bool:
@@ -30,7 +30,7 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        """Was the disk full at the last call of `room_change`?"""
+        """Was the disk full at the last call of `space_change`?"""
         return self._told_bytes is not None
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
@@ -65,7 +65,7 @@ class Backlog:
             return False
         return True
 
-    def room_change(self) -> tuple[int | None, str] | None:
+    def space_change(self) -> tuple[int | None, str] | None:
         """Return the room for entries if it has changed since the last call; None otherwise.
 
         The room is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as

@@ -228,7 +228,7 @@ class DirectoryStorage:
             return
         try:
             # No mark during a flush aside, either: it may fail, and nobody reads its answer any more.
-            if self._is_recovered and not self._wal.has_failed and not self._wal.is_flushing_aside:
+            if self._is_recovered and not self._wal.has_failed and not self._wal.is_flushing_in_background:
                 # Without a mark the log is whole, too, but later damage of its last batch looks like an unfinished
                 # write.
                 with contextlib.suppress(DiskFull, DiskFailed):

@@ -171,7 +171,7 @@ class Recycler:
         """
         wal = self._wal
         if wal.flushed_to < end:
-            wal.write_gathered(durable=not wal.is_flushing_aside)
+            wal.write_gathered(durable=not wal.is_flushing_in_background)
         return wal.flushed_to >= end
 
     # --- carrying forward ---

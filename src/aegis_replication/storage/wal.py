@@ -111,7 +111,7 @@ class Wal:
         return self._failure is not None
 
     @property
-    def is_flushing_aside(self) -> bool:
+    def is_flushing_in_background(self) -> bool:
         """Is a flush under way that `begin_flush` has handed to somebody else?"""
         return self._is_flushing_aside
 

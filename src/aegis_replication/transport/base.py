@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import Hello, Request
 from aegis_replication.transport.tls import Certified
 
@@ -40,7 +40,7 @@ class PeerTransport(Protocol):
     async def start(self, handler: PeerHandler) -> None:
         """Listen, and keep trying to reach every peer."""
 
-    def set_introduction(self, introduction: Introduction) -> None:
+    def set_introduction(self, introduction: PeerInfo) -> None:
         """Say this of the node in every handshake from now on."""
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:

@@ -39,7 +39,7 @@ class Link(Protocol):
     def on_full(self, connection: "DialedPeer") -> None:
         """Send nothing more for now: the socket is full."""
 
-    def on_room(self, connection: "DialedPeer") -> None:
+    def on_capacity(self, connection: "DialedPeer") -> None:
         """Go on sending."""
 
 
@@ -140,4 +140,4 @@ class DialedPeer(WatchedProtocol):
 
     def resume_writing(self) -> None:
         """Tell the link that the socket takes more."""
-        self._link.on_room(self)
+        self._link.on_capacity(self)

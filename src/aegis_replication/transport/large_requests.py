@@ -55,7 +55,7 @@ class LargeRequests:
 
         One request may always be read, however large it is. A `size` of 0 waits for what was read already.
         """
-        if self._queue or not self._has_room(size):
+        if self._queue or not self._has_capacity(size):
             self._queue.append((share, size))
             return False
         self.under_way += size
@@ -65,7 +65,7 @@ class LargeRequests:
         """Correct the bytes under way. If there are fewer now, others get their turn."""
         self.under_way += difference
         assert self.under_way >= 0, f"{self.under_way} bytes of large requests are under way"
-        while self._queue and self._has_room(self._queue[0][1]):
+        while self._queue and self._has_capacity(self._queue[0][1]):
             share, size = self._queue.popleft()
             self.under_way += size
             share.on_turn(size)
@@ -75,7 +75,7 @@ class LargeRequests:
         self._queue = deque(each for each in self._queue if each[0] is not share)
         self.count(0)
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         """Return whether a request of `size` bytes may be read now."""
         return not self.under_way or self.under_way + size <= self.bytes_max
 

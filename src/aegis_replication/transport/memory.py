@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.consensus.peer_info import Introduction
-from aegis_replication._core.protocol.wire import LENGTH, Hello, read_introduction, with_introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.protocol.wire import LENGTH, Hello, read_peer_info, with_peer_info
 from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.reporting import LOG
 
@@ -155,9 +155,9 @@ class MemoryPeerTransport:
         self._handler = handler
         self._network.join(self)
 
-    def set_introduction(self, introduction: Introduction) -> None:
+    def set_introduction(self, introduction: PeerInfo) -> None:
         """Say this of the node from now on."""
-        self.own = with_introduction(self.own, introduction)
+        self.own = with_peer_info(self.own, introduction)
 
     def set_peers(self, peers: Collection[NodeId]) -> None:
         """Speak with these peers from now on. Others are cut off."""
@@ -232,9 +232,9 @@ class MemoryPeerTransport:
         handler = self._handler
         if handler is None:
             return
-        known = read_introduction(self.own).configuration
+        known = read_peer_info(self.own).configuration
         for hello in self._network.callers_of(self):  # a node that joins, or was away, learns of members this way
-            if read_introduction(hello).configuration > known and not handler.judge_peer(hello):
+            if read_peer_info(hello).configuration > known and not handler.judge_peer(hello):
                 handler.on_peer_called(hello)
         before, up = self._up, {}
         for node, peer in self._network.in_reach_of(self).items():

@@ -406,7 +406,7 @@ class PeerLink:
         if connection is self._connection:
             self._is_paused = True
 
-    def on_room(self, connection: DialedPeer) -> None:
+    def on_capacity(self, connection: DialedPeer) -> None:
         """Go on sending."""
         if connection is self._connection:
             self._is_paused = False

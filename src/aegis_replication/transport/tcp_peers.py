@@ -12,13 +12,13 @@ import msgspec
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import (
     REFUSED_AS_SECOND,
     REFUSED_FOR_GOOD,
     SECOND_PROCESS,
     Hello,
-    with_introduction,
+    with_peer_info,
 )
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.accepted_peer import AcceptedPeer
@@ -110,11 +110,11 @@ class TcpPeerTransport:
         self._follow_peers()
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
 
-    def set_introduction(self, introduction: Introduction) -> None:
+    def set_introduction(self, introduction: PeerInfo) -> None:
         """Say this of the node in every handshake from now on."""
-        self.own = with_introduction(self.own, introduction)
+        self.own = with_peer_info(self.own, introduction)
         for link in self._links.values():
-            link.own = with_introduction(link.own, introduction)
+            link.own = with_peer_info(link.own, introduction)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Speak with these peers from now on, at these addresses ("": not known). Others are cut off.

@@ -5,7 +5,7 @@ import contextlib
 import threading
 
 from aegis_replication import LocalCluster, RaftConfig, RaftNode, open, sync
-from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._server.node.event_streams import EventStream
 from aegis_replication.events import (
     DiskFilled,
@@ -113,7 +113,7 @@ async def test_a_full_disk_is_told_once_and_so_is_room() -> None:
         stream = db.events()
 
         for room_bytes in (1000, 500, None, None):
-            db.node._queue_event(RoomChanged(room_bytes, "the disk is full"))
+            db.node._queue_event(DiskSpaceChanged(room_bytes, "the disk is full"))
             await db.put("k", "v") if room_bytes is None else await db.get("k")
         await db.close()
 

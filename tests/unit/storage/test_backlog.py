@@ -60,7 +60,7 @@ def test_what_finds_no_room_again_goes_on_waiting() -> None:
 def test_nothing_is_marked_as_flushed_while_something_waits() -> None:
     disk = Disk(room=0)
     backlog = backlog_on(disk)
-    assert not backlog.room_change()
+    assert not backlog.space_change()
 
     backlog.write(writes(1))
 

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import (
     LENGTH,
     Hello,
@@ -13,8 +13,8 @@ from aegis_replication._core.protocol.wire import (
     decode_hello,
     encode_hello,
     own_hello,
-    read_introduction,
-    with_introduction,
+    read_peer_info,
+    with_peer_info,
 )
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import EntryId
@@ -22,27 +22,27 @@ from aegis_replication.transport.handshake import fit_hello
 
 # For each type of a field a value that no field has by default.
 OTHER_THAN_DEFAULT = {int: 2**40, str: "said", bool: True, bytes: b"said", EntryId: EntryId(7, 300)}
-SAID: Any = {field.name: OTHER_THAN_DEFAULT[field.type] for field in msgspec.structs.fields(Introduction)}
+SAID: Any = {field.name: OTHER_THAN_DEFAULT[field.type] for field in msgspec.structs.fields(PeerInfo)}
 
 
-def received(hello: Any) -> Introduction:
+def received(hello: Any) -> PeerInfo:
     packet = encode_hello(hello)
-    return read_introduction(decode_hello(packet[LENGTH.size], packet[LENGTH.size + 1 :]))
+    return read_peer_info(decode_hello(packet[LENGTH.size], packet[LENGTH.size + 1 :]))
 
 
 def test_each_field_of_an_introduction_is_in_the_handshake() -> None:
-    introduction = Introduction(**SAID)
+    introduction = PeerInfo(**SAID)
 
     assert received(own_hello("c", "n1", introduction, Limits())) == introduction
 
 
 def test_a_later_introduction_takes_the_place_of_the_first_but_for_the_commands() -> None:
     """A transport leaves out commands that find no room: they must not come back."""
-    first = own_hello("c", "n1", Introduction(), Limits())
+    first = own_hello("c", "n1", PeerInfo(), Limits())
 
-    later = with_introduction(first, Introduction(**SAID))
+    later = with_peer_info(first, PeerInfo(**SAID))
 
-    assert received(later) == Introduction(**{**SAID, "commands": b""})
+    assert received(later) == PeerInfo(**{**SAID, "commands": b""})
 
 
 def test_a_cluster_name_that_fits_no_handshake_is_refused_at_once() -> None:

@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import (
     REFUSED_AS_SECOND,
     REFUSED_FOR_GOOD,
     Hello,
     encode_hello,
-    read_introduction,
+    read_peer_info,
 )
 from aegis_replication.log import NOTHING, EntryId
 from tests.support.free_ports import NOBODY
@@ -106,11 +106,11 @@ async def test_a_second_process_of_a_node_is_refused_while_the_first_lives(sandb
 
 async def test_what_a_node_says_of_itself_now_is_in_its_next_handshake(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
-    assert read_introduction(await answered(sandbox, transport)).configuration == NOTHING
+    assert read_peer_info(await answered(sandbox, transport)).configuration == NOTHING
 
-    transport.set_introduction(Introduction(configuration=EntryId(2, 17)))
+    transport.set_introduction(PeerInfo(configuration=EntryId(2, 17)))
 
-    assert read_introduction(await answered(sandbox, transport)).configuration == EntryId(2, 17)
+    assert read_peer_info(await answered(sandbox, transport)).configuration == EntryId(2, 17)
 
 
 async def answered(sandbox: Any, transport: Any) -> Hello:

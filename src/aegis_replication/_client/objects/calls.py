@@ -14,7 +14,7 @@ from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Excha
 from aegis_replication._client.rpc.links import Link, ignore_error
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Open, Reading, Update, Wait
-from aegis_replication._core.objects.version_vectors import Marks, advance
+from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import (
     UNDECODABLE,
@@ -62,7 +62,7 @@ class ObjectCalls:
         self.last_node: NodeId = ""  # that served the call which returned last
         self._address = ""  # of the node in use; "": the first that the client was given
         self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them
-        self._known: dict[tuple[str, str], Marks] = {}  # by name and type: the changes that were seen or made
+        self._known: dict[tuple[str, str], Versions] = {}  # by name and type: the changes that were seen or made
         self.attach(exchange)
 
     def attach(self, exchange: Exchange) -> None:
@@ -80,7 +80,7 @@ class ObjectCalls:
         """The address of the node that serves the calls which name none."""
         return self._address or self._exchange.endpoints[0]
 
-    def known(self, name: str, kind: str) -> Marks:
+    def known(self, name: str, kind: str) -> Versions:
         """Return the changes of an object that this client has seen or made."""
         return dict(self._known.get((name, kind), ()))
 
@@ -245,7 +245,7 @@ class ObjectCalls:
     async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
         """Give an update its place in the session with a node, and send it there."""
         lane = self._lanes.get(link.node) or self._lanes.setdefault(link.node, _Lane())
-        if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_room):
+        if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_capacity):
             try:
                 async with asyncio.timeout_at(deadline), lane.entrance:
                     await self._make_room(what, make(b"", 0, 0).name, lane, deadline, link)
@@ -265,7 +265,7 @@ class ObjectCalls:
             if not lane.session.is_open:
                 lane.session = Session((await self._ask(what, Open(name), deadline, link)).result)
                 lane.session.open(WINDOW)
-            elif lane.session.has_room:
+            elif lane.session.has_capacity:
                 return
             else:
                 lane.answered.clear()

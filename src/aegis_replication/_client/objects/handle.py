@@ -21,7 +21,7 @@ from aegis_replication._core.objects.requests import (
     check_name,
 )
 from aegis_replication._core.objects.values import unpack
-from aegis_replication._core.objects.version_vectors import Marks
+from aegis_replication._core.objects.version_vectors import Versions
 from aegis_replication.crdt import ORMap
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LevelNotSupported
 
@@ -145,7 +145,7 @@ class ObjectHandle:
         return answer
 
     async def _reach(
-        self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Marks, deadline: float
+        self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Versions, deadline: float
     ) -> None:
         """Wait until a node has reached `goal` with as many members as `level` says. Raises NotEverywhere."""
         await self._calls.reach(

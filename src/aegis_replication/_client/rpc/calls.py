@@ -55,7 +55,7 @@ class Sender(Protocol):
     def on_answered(self, now: float) -> None:
         """Calls are being answered, by a node that leads."""
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """A call was carried out that had been refused before for want of room."""
 
     def on_refused(self, call: "Call", link: Link, status: int, body: bytes) -> None:

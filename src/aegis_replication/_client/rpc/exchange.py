@@ -222,7 +222,7 @@ class Exchange:
                     answered = sender
                     sender.on_answered(now)
                 if call.no_room is not None:
-                    sender.on_room()
+                    sender.on_capacity()
             del calls[number]
             if call.session is not None:
                 call.session.on_answered(call.sequence)

@@ -80,7 +80,7 @@ class Router:
         if now >= self._crowded_until:
             self._failures = 0
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """Send all calls that wait: one was carried out that had found no room before."""
         self._is_probing = False
         if self._waiting and self._pause is not None:

@@ -165,7 +165,7 @@ class RouteTable:
     def on_answered(self, now: float) -> None:
         """Do nothing: no call of this sender goes to a node."""
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """Do nothing: no call of this sender goes to a node."""
 
     def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:

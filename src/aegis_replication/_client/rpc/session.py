@@ -36,13 +36,13 @@ class Session:
         self.is_open = False
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another write may be sent before an answer comes."""
         return self.next_sequence < self.floor + self._window
 
     def take_sequence(self) -> int:
         """Return the sequence of a new write."""
-        assert self.has_room, f"sequence {self.next_sequence} is beyond the window that begins at {self.floor}"
+        assert self.has_capacity, f"sequence {self.next_sequence} is beyond the window that begins at {self.floor}"
         sequence = self.next_sequence
         self.next_sequence += 1
         return sequence

@@ -48,7 +48,7 @@ class Writer:
         call = self.router.new_call(wire.COMMAND, command, b"", timeout)
         call.name, call.on_unknown = name, self._on_unknown
         session = self._session
-        if session.is_open and session.has_room and not self._queue:
+        if session.is_open and session.has_capacity and not self._queue:
             self._send(call)
         else:
             self._queue.append(call)
@@ -81,7 +81,7 @@ class Writer:
             elif not self._session.is_open:
                 self._open_session()
                 break
-            elif self._session.has_room:
+            elif self._session.has_capacity:
                 self._send(queue.popleft())
             else:
                 break

@@ -15,7 +15,7 @@ from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.layouts import Layout, Layouts
 from aegis_replication._client.transactions.commits import Commits
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
-from aegis_replication._core.transactions.commands import TransactionId, anchor_of
+from aegis_replication._core.transactions.commands import TransactionId, primary_of
 from aegis_replication._core.transactions.coordinator import divide
 from aegis_replication.errors import (
     AegisError,
@@ -204,7 +204,7 @@ class Shards:
                 raise Unavailable(next(iter(found.silent_shards.values())))
             return None
         shards = found.transactions[0].shards
-        if unknown := {anchor_of(transaction), *shards} - self._layouts.groups.keys():
+        if unknown := {primary_of(transaction), *shards} - self._layouts.groups.keys():
             raise Unavailable(f"resolve transaction: shard {min(unknown)} is new, and isn't known yet: try again")
         return await self._commits.settlements.resolve(transaction, shards, deadline)
 

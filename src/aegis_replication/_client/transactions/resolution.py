@@ -12,8 +12,8 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import Forget, Resolve, Settling, TransactionId
-from aegis_replication._core.transactions.resolution import Step, ask_anchor, commands_for, steps_after
+from aegis_replication._core.transactions.commands import Forget, Resolution, Resolve, TransactionId
+from aegis_replication._core.transactions.resolution import Step, ask_primary, commands_for, steps_after
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
@@ -46,7 +46,7 @@ class Settlements:
                     asyncio.get_running_loop().call_soon(self._flush, self._soon)
                 self._soon.append(step)
 
-    async def complete(self, steps: list[Step], deadline: float) -> list[tuple[Settling, Any]]:
+    async def complete(self, steps: list[Step], deadline: float) -> list[tuple[Resolution, Any]]:
         """Take `steps` and all that follow, and return each command with its result. Raises the first error."""
         done = []
         for shard, command in commands_for(steps):
@@ -56,7 +56,7 @@ class Settlements:
 
     async def resolve(self, transaction: TransactionId, shards: Sequence[GroupId], deadline: float) -> bool | None:
         """Settle a transaction in `shards`, and return whether it is committed; None if somebody else was quicker."""
-        for command, result in await self.complete([ask_anchor(transaction, shard) for shard in shards], deadline):
+        for command, result in await self.complete([ask_primary(transaction, shard) for shard in shards], deadline):
             # A missing record proves an abort only if a shard still held locks afterwards.
             if isinstance(command, Resolve) and (result or command.items[0][1]):
                 return command.items[0][1]
@@ -81,14 +81,14 @@ class Settlements:
                 self._sent.add(answer)
         steps.clear()
 
-    def _send(self, shard: GroupId, command: Settling, seconds: float) -> "asyncio.Future[bytes]":
+    def _send(self, shard: GroupId, command: Resolution, seconds: float) -> "asyncio.Future[bytes]":
         """Send a command outside of any session, and return the future of its answer."""
         router, body = self._groups[shard].router, encode_command(NO_SESSION, 0, 0, command)
         call = router.new_call(wire.COMMAND, command, body, seconds, is_internal=True)
         router.send(call)
         return call.future
 
-    def _on_answered(self, shard: GroupId, command: Settling, answer: "asyncio.Future[bytes]") -> None:
+    def _on_answered(self, shard: GroupId, command: Resolution, answer: "asyncio.Future[bytes]") -> None:
         """Go on with the steps that follow a command, if it was carried out."""
         self._sent.discard(answer)
         if answer.exception() is None:

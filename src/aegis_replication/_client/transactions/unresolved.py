@@ -11,7 +11,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS
-from aegis_replication._core.transactions.commands import TransactionId, Unsettled, UnsettledPart, anchor_of, format_id
+from aegis_replication._core.transactions.commands import TransactionId, Unsettled, UnsettledPart, format_id, primary_of
 from aegis_replication.errors import AegisError, PermissionDenied, Unauthenticated
 
 
@@ -65,7 +65,7 @@ def _put_together(
     transaction: TransactionId, parts: Mapping[GroupId, UnsettledPart], silent: Mapping[GroupId, str]
 ) -> UnsettledTransaction:
     """Return one transaction from what each shard holds of it."""
-    anchor = anchor_of(transaction)
+    anchor = primary_of(transaction)
     return UnsettledTransaction(
         id=format_id(transaction),
         state="committed" if anchor in parts else "unknown" if anchor in silent else "prepared",

@@ -47,7 +47,7 @@ class AccessChanges:
         while self.waiting and isinstance(role, Leader):
             index, until_ms, caller = self.waiting[0]
             lagging = {node for node in raft.configuration.members if role.replication.matches.get(node, 0) < index}
-            if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.introductions)):
+            if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.peer_infos)):
                 break
             del self.waiting[0]
             answer = AccessReply(list_users(raft.configuration.access), tuple(sorted(lagging)))

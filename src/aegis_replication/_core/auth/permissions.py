@@ -9,7 +9,7 @@ from aegis_replication._core.auth.rules import GrantRole, RevokeRole, decode_acc
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Describe, decode_management
-from aegis_replication._core.transactions.commands import Commit, Prepare, Settling, Unsettled, Vote, place_of
+from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
 from aegis_replication.state_machine.message import NO_KEYS, Message
@@ -17,7 +17,7 @@ from aegis_replication.state_machine.message import NO_KEYS, Message
 _SHOWN_BYTES: Final = 60
 _ADMIN: Final = "admin on the whole cluster"
 
-_KEY_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
+_KEY_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
 _OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
 
@@ -150,7 +150,7 @@ def _check_transactions(rights: Rights, command: Any) -> Objection | None:
 
     if isinstance(command, Prepare | Commit) and not is_own(command.transaction):
         return Objection(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
-    if isinstance(command, Settling) and not all(is_own(transaction) for transaction, _ in command.items):
+    if isinstance(command, Resolution) and not all(is_own(transaction) for transaction, _ in command.items):
         return _denied(rights, f"{_ADMIN}, which settling the transactions of others needs")
     return None
 

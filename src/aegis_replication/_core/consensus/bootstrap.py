@@ -16,7 +16,7 @@ PATIENCE: Final = 10.0
 """How many maximum election timeouts a founder waits for those whom it can't reach."""
 
 
-class Founding:
+class Bootstrap:
     """What the others have told a node that started with a new directory; the same for all of its groups."""
 
     __slots__ = (

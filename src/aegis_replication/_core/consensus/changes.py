@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId, node_id
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
 from aegis_replication.log import FORMAT_COORDINATION
 
@@ -108,7 +108,7 @@ def leave_joint(configuration: Configuration) -> Configuration:
 
 
 def add_introductions(
-    configuration: Configuration, introductions: dict[NodeId, Introduction], leader: NodeId
+    configuration: Configuration, peer_infos: dict[NodeId, PeerInfo], leader: NodeId
 ) -> Configuration:
     """Return `configuration` with what its members say of themselves; itself if it knows all that already.
 
@@ -117,26 +117,26 @@ def add_introductions(
     """
     assert not configuration.is_joint, f"introductions into a joint configuration: {configuration}"
     draft = _Draft(configuration)
-    for node, told in introductions.items():
+    for node, told in peer_infos.items():
         if node in configuration.members:
             if told.incarnation and node not in draft.incarnations:
                 draft.incarnations[node] = told.incarnation
             if is_address(told.peer_address) and draft.incarnations.get(node, told.incarnation) == told.incarnation:
                 draft.addresses[node] = told.peer_address
-    if not draft.origin and leader in introductions:
-        draft.origin = introductions[leader].incarnation
+    if not draft.origin and leader in peer_infos:
+        draft.origin = peer_infos[leader].incarnation
     known = (configuration.addresses, configuration.incarnations, configuration.origin)
     is_news = (draft.addresses, draft.incarnations, draft.origin) != known
     return draft.finish(joint=False) if is_news else configuration
 
 
-def raise_format(configuration: Configuration, introductions: Mapping[NodeId, Introduction]) -> Configuration:
+def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
     """Return `configuration` with the newest format that all members support; itself if that format is no newer.
 
     A member that is away blocks the change: it may come back as an older program, and there is no way back.
     """
     assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
-    told = [introductions.get(node) for node in configuration.members]
+    told = [peer_infos.get(node) for node in configuration.members]
     wanted = min(0 if each is None else each.format_highest for each in told)
     if wanted > configuration.format:
         return msgspec.structs.replace(configuration, format=wanted)

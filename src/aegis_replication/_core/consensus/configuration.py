@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId, Term
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, Introduction, PeerRefusal
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, PeerInfo, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
 
@@ -196,7 +196,7 @@ class ConfigurationStack:
         known = having[-1].incarnations.get(node) if having else None
         return known == incarnation if known else self.index > 1 and bool(having)
 
-    def member_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+    def member_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return why the members of this group refuse `node`, which says `introduction` of itself, or None.
 
         Whoever has a later configuration is listened to, also if it isn't a member here or is known with another

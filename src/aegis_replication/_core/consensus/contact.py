@@ -7,7 +7,7 @@ answer names the highest round that the follower has seen.
 from collections.abc import Mapping
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._core.consensus.leader_lease import NEVER, Lease
+from aegis_replication._core.consensus.leader_lease import NEVER, LeaderLease
 from aegis_replication._core.consensus.messages import ReadIndexReply
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.quorum import jointly_committed
@@ -32,7 +32,7 @@ class Contact:
         # Highest round that each member has answered, this node included.
         self.rounds: dict[NodeId, int] = {}
         self.reads = ReadQueue()
-        self.lease = Lease()
+        self.lease = LeaderLease()
 
     def update_members(self, progress: Mapping[NodeId, Progress]) -> None:
         """Count the answers of this node and of those that `progress` names, and nobody else's."""

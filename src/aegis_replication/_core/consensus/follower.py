@@ -83,8 +83,8 @@ class Follower(Role):
         if is_new_round:
             self.round = message.round
         has_previous = log.matches(message.previous)
-        has_room = not state.is_full or (state.reserve_room(entries) if has_previous else not self.verified)
-        if entries and (state.state_damage or not has_room):
+        has_capacity = not state.is_full or (state.reserve_room(entries) if has_previous else not self.verified)
+        if entries and (state.state_damage or not has_capacity):
             # There is no room: these entries and those behind them are answered with contact alone. The leader tries
             # again after a while. If it were told where the logs meet, it would try at once, for as long as this disk
             # is full. So only a leader that doesn't know it yet is told: there may be room for what is lacking.

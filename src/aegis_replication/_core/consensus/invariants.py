@@ -11,7 +11,7 @@ from aegis_replication._core.consensus.quorum import jointly_committed
 from aegis_replication._core.consensus.raft import Raft
 
 
-class Marks(NamedTuple):
+class Watermarks(NamedTuple):
     """Marks of a replica at one moment that never fall, to compare it with its later self."""
 
     term: Term
@@ -22,7 +22,7 @@ class Marks(NamedTuple):
     format: int  # of what is applied
 
 
-def check(raft: Raft, since: Marks | None = None) -> Marks:
+def check(raft: Raft, since: Watermarks | None = None) -> Watermarks:
     """Assert the local invariants of `raft`, and, with the marks of an earlier check, that nothing fell.
 
     Cheap enough for a simulator's every step: it looks at the ends of the log, not along it.
@@ -42,7 +42,7 @@ def check(raft: Raft, since: Marks | None = None) -> Marks:
         assert raft.leader is not None or not role.asked, f"asks nobody about {len(role.asked)} reads"
         assert role.acknowledged <= log.durable, f"acknowledged {role.acknowledged}, durable {log.durable}"
     format = raft.configurations.oldest.format
-    marks = Marks(raft.term, raft.voted_for, log.committed, raft.applied_to, log.base.index, format)
+    marks = Watermarks(raft.term, raft.voted_for, log.committed, raft.applied_to, log.base.index, format)
     if since is not None:
         _check_since(marks, since)
     return marks
@@ -68,7 +68,7 @@ def _check_log(raft: Raft) -> None:
         assert log.term_at(newest.index) == newest.term, f"configuration {newest} in force is not in the log"
 
 
-def _check_since(marks: Marks, since: Marks) -> None:
+def _check_since(marks: Watermarks, since: Watermarks) -> None:
     """Assert that no mark is lower than in `since`, and that a vote stays the same within its term."""
     assert marks.term >= since.term, f"term fell from {since.term} to {marks.term}"
     assert marks.committed >= since.committed, f"commit index fell from {since.committed} to {marks.committed}"
@@ -116,6 +116,8 @@ def _check_members(raft: Raft, role: Leader) -> None:
     if log.committed >= role.first_own:
         pending = stack.uncommitted(log.committed)
         assert pending <= 1, f"{pending} configurations are not committed yet"
-    handover = role.handover
-    if handover is not None and handover.is_sent:
-        assert log.last_index == handover.last_index, f"log grew to {log.last} after {handover.target} was told to lead"
+    leadership_transfer = role.leadership_transfer
+    if leadership_transfer is not None and leadership_transfer.is_sent:
+        assert log.last_index == leadership_transfer.last_index, (
+            f"log grew to {log.last} after {leadership_transfer.target} was told to lead"
+        )

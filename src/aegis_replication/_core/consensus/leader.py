@@ -1,7 +1,7 @@
 """The leader: takes proposals, commits what a majority holds, and decides when to stop leading.
 
 (Raft Figure 2, "Leaders"; §5.3, §5.4.2; thesis §6.2 for stepping down.) Its parts are `replication`, which copies the
-log, `contact`, which knows that this node still leads, `membership` and `handover`.
+log, `contact`, which knows that this node still leads, `membership` and `leadership_transfer`.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,12 @@ from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.changes import MemberChange
 from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
 from aegis_replication._core.consensus.contact import Contact
-from aegis_replication._core.consensus.leadership_transfer import Handover, Succession, best_target, check_target
+from aegis_replication._core.consensus.leadership_transfer import (
+    LeadershipTransfer,
+    Succession,
+    best_target,
+    check_target,
+)
 from aegis_replication._core.consensus.membership import Membership
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -48,7 +53,7 @@ class Leader(Role):
         "_succession",
         "contact",
         "first_own",
-        "handover",
+        "leadership_transfer",
         "membership",
         "replication",
     )
@@ -64,7 +69,7 @@ class Leader(Role):
         self.contact = Contact(state, self.first_own, self.replication.matches)
         self.membership = Membership(state, self.replication.progress, self.first_own)
         # The attempt to hand over that is under way: no proposals meanwhile.
-        self.handover: Handover | None = None
+        self.leadership_transfer: LeadershipTransfer | None = None
         self._succession = Succession(state, self.replication.progress)
         self._is_heartbeat_due = False
         # When the last two heartbeats were due and this node was awake to see it, the older one first.
@@ -95,8 +100,8 @@ class Leader(Role):
         Raises Overloaded while this leader hands over, ChangePending for a configuration that may not begin yet.
         """
         state = self.state
-        if self.handover is not None:
-            raise Overloaded(f"the leader hands over to {self.handover.target}: propose again in a moment")
+        if self.leadership_transfer is not None:
+            raise Overloaded(f"the leader hands over to {self.leadership_transfer.target}: propose again in a moment")
         if kind != CONFIGURATION:
             format = state.configurations.current.format
             return state.log.append_new(state.term, kind, payload, count=count, stamp=stamp, format=format)
@@ -126,8 +131,8 @@ class Leader(Role):
 
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
         """Append the first configuration on the way to `change`; None when it is so already (thesis §4.1)."""
-        if self.handover is not None:
-            raise ChangePending(f"the leader hands over to {self.handover.target}: ask again in a moment")
+        if self.leadership_transfer is not None:
+            raise ChangePending(f"the leader hands over to {self.leadership_transfer.target}: ask again in a moment")
         wanted = self.membership.decide(change, joint=joint)
         return None if wanted is None else self._append(wanted)
 
@@ -151,8 +156,8 @@ class Leader(Role):
 
     def _check_change(self) -> None:
         """Raise ChangePending while no configuration may be appended."""
-        if self.handover is not None:
-            raise ChangePending(f"the leader hands over to {self.handover.target}: ask again in a moment")
+        if self.leadership_transfer is not None:
+            raise ChangePending(f"the leader hands over to {self.leadership_transfer.target}: ask again in a moment")
         refusal = self.membership.change_refusal()
         if refusal:
             raise ChangePending(f"one change at a time: {refusal}; ask again in a moment")
@@ -261,8 +266,8 @@ class Leader(Role):
         While this leader is being removed and has yet to name its successor, it keeps the removal to itself: whoever
         has applied that doesn't listen to it any more.
         """
-        state, handover = self.state, self.handover
-        if handover is None or not handover.is_last or handover.is_sent:
+        state, leadership_transfer = self.state, self.leadership_transfer
+        if leadership_transfer is None or not leadership_transfer.is_last or leadership_transfer.is_sent:
             return state.log.committed
         return min(state.log.committed, state.configurations.index - 1)
 
@@ -281,15 +286,15 @@ class Leader(Role):
         )
         if is_round_due:
             contact.confirm_reads()  # a single voter needs nobody else
-        if self.handover is not None:
-            self._send_handover(self.handover)
+        if self.leadership_transfer is not None:
+            self._send_handover(self.leadership_transfer)
         return None
 
     def _take_member_step(self) -> Transition | None:
         """Append the configuration that is due by itself, or stop leading if this node is no voter any more."""
         self._is_member_step_due = False
         state = self.state
-        if self.handover is not None:
+        if self.leadership_transfer is not None:
             return None
         if self.membership.has_left_leader_out:
             target = best_target(state, self.replication.progress)
@@ -307,11 +312,11 @@ class Leader(Role):
         state = self.state
         if (why := self._reason_to_step_down()) is not None:
             return to_follower(None, why)
-        if self.handover is not None and self._is_handover_over(self.handover):
-            if self.handover.is_last:
+        if self.leadership_transfer is not None and self._is_handover_over(self.leadership_transfer):
+            if self.leadership_transfer.is_last:
                 return to_follower(None, "is no voter any more")
-            self._succession.on_declined(self.handover.target)
-            self.handover = None
+            self._succession.on_declined(self.leadership_transfer.target)
+            self.leadership_transfer = None
         self._is_member_step_due = True
         self.deadline_ms = self._next_heartbeat_ms()
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
@@ -377,10 +382,12 @@ class Leader(Role):
         state = self.state
         if target == state.node:
             return
-        if self.handover is not None:
-            if target in (None, self.handover.target):
+        if self.leadership_transfer is not None:
+            if target in (None, self.leadership_transfer.target):
                 return
-            raise ChangePending(f"the leader hands over to {self.handover.target} already: ask again in a moment")
+            raise ChangePending(
+                f"the leader hands over to {self.leadership_transfer.target} already: ask again in a moment"
+            )
         if target is None:
             target = best_target(state, self.replication.progress)
             if target is None:
@@ -393,37 +400,44 @@ class Leader(Role):
     def _begin_handover(self, target: NodeId, *, is_last: bool = False) -> None:
         """Stop taking proposals, so that `target` can catch up."""
         state = self.state
-        self.handover = Handover(target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last)
+        self.leadership_transfer = LeadershipTransfer(
+            target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last
+        )
 
     def _begin_handover_if_better(self) -> None:
         """Hand over unasked if another node had better lead."""
-        if self.handover is None and not self.membership.change_refusal():
+        if self.leadership_transfer is None and not self.membership.change_refusal():
             target = self._succession.choose()
             if target is not None:
                 self._begin_handover(target)
 
-    def _send_handover(self, handover: Handover) -> None:
+    def _send_handover(self, leadership_transfer: LeadershipTransfer) -> None:
         """Tell the target to stand for election as soon as it holds the whole log."""
         state = self.state
-        if handover.may_send(self.replication.progress.get(handover.target), state.log.last_index):
-            handover.last_index = state.log.last_index
+        if leadership_transfer.may_send(
+            self.replication.progress.get(leadership_transfer.target), state.log.last_index
+        ):
+            leadership_transfer.last_index = state.log.last_index
             self.contact.lease.give_up()  # from now on another may lead at any time
-            state.send(handover.target, TimeoutNow(state.term))
+            state.send(leadership_transfer.target, TimeoutNow(state.term))
 
-    def _is_handover_over(self, handover: Handover) -> bool:
+    def _is_handover_over(self, leadership_transfer: LeadershipTransfer) -> bool:
         """Whether it has taken too long, or the target can no longer lead."""
         state = self.state
-        return state.now_ms >= handover.deadline_ms or handover.target not in state.configuration.voters
+        return (
+            state.now_ms >= leadership_transfer.deadline_ms
+            or leadership_transfer.target not in state.configuration.voters
+        )
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
         """Go on leading at once: the target can't lead, and has sent the order back."""
-        handover = self.handover
-        if handover is None or not handover.is_sent or handover.target != source:
+        leadership_transfer = self.leadership_transfer
+        if leadership_transfer is None or not leadership_transfer.is_sent or leadership_transfer.target != source:
             return None  # it comes late
-        if handover.is_last:
+        if leadership_transfer.is_last:
             return to_follower(None, "is no voter any more")
         self._succession.on_declined(source)
-        self.handover = None
+        self.leadership_transfer = None
         self.state.note_change(f"{source} can't lead now, and says why in its log: {self.state.node} goes on leading")
         return None
 

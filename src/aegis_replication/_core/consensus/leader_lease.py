@@ -20,7 +20,7 @@ _ROUNDS_MAX = 1024
 """How many rounds without a majority's answer are remembered; older ones are dropped."""
 
 
-class Lease:
+class LeaderLease:
     """One leader's lease in one term: which of its rounds a majority has answered, and when that one was sent."""
 
     __slots__ = ("_first_round", "_rounds", "_since_ms", "is_given_up")
@@ -59,3 +59,7 @@ class Lease:
     def until_ms(self, lease_ms: float) -> float:
         """Until when nobody else can lead, by this node's clock, with a lease of `lease_ms`."""
         return NEVER if self.is_given_up or not lease_ms else self._since_ms + lease_ms * SAFE_PART
+
+
+Lease = LeaderLease
+"""The name of LeaderLease in earlier releases."""

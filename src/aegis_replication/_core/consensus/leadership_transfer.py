@@ -18,7 +18,7 @@ _DOUBLINGS_MAX = 6
 """How often that pause is doubled at the most."""
 
 
-class Handover:
+class LeadershipTransfer:
     """One attempt to hand over. While it lasts the leader takes no proposals, so that the target can catch up."""
 
     __slots__ = ("deadline_ms", "is_last", "last_index", "target")

@@ -81,7 +81,7 @@ class Membership:
     def check_enforce_access(self) -> None:
         """Raise ChangeRefused unless every member says that it enforces access rules. One that is away may not."""
         for node in sorted(self._state.configuration.members):
-            told = self._state.introductions.get(node)
+            told = self._state.peer_infos.get(node)
             if told is None:
                 raise ChangeRefused(f"{node} isn't connected, and must learn of the first user: start or remove it")
             if not told.features & CHECKS_ACCESS:
@@ -99,10 +99,10 @@ class Membership:
             return None
         if now.is_joint:
             return leave_joint(now)
-        told = add_introductions(now, state.introductions, state.node)
+        told = add_introductions(now, state.peer_infos, state.node)
         if told is not now:
             return told
-        newer = raise_format(now, state.introductions)
+        newer = raise_format(now, state.peer_infos)
         if newer is not now:
             return newer
         for node in now.promotions:

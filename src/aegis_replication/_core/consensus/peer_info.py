@@ -11,7 +11,7 @@ CHECKS_ACCESS: Final = 1 << 5
 """The bit of Introduction.features that says: enforces access rules, and knows the requests LOGIN and ACCESS."""
 
 
-class Introduction(msgspec.Struct, frozen=True, gc=False):
+class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     """What a node says of itself in the handshake of every connection with a peer.
 
     Each field travels in the field of `wire.Hello` that has its name, so a new fact needs one field here and one there.

@@ -4,7 +4,7 @@ from collections import deque
 from enum import Enum
 
 from aegis_replication._base.ids import LogIndex
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 
 
 class Mode(Enum):
@@ -81,7 +81,7 @@ class Progress:
         # this follower waits no longer than that.
         self.has_caught_up = False
 
-    def is_of_another_directory(self, incarnation: int, told: Introduction | None) -> bool:
+    def is_of_another_directory(self, incarnation: int, told: PeerInfo | None) -> bool:
         """Whether all this was acknowledged by another data directory than `incarnation` (0: not known yet).
 
         `told` is what the follower said of itself on its present connection.

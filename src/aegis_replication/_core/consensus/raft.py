@@ -9,7 +9,7 @@ from random import Random
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus import compaction, voting
-from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.candidate import Candidate, PreCandidate
 from aegis_replication._core.consensus.changes import MemberChange
 from aegis_replication._core.consensus.config import RaftConfig
@@ -27,7 +27,7 @@ from aegis_replication._core.consensus.messages import (
     VoteReply,
 )
 from aegis_replication._core.consensus.output import Output
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.recovery import is_new, make_first_entry, recover
 from aegis_replication._core.consensus.repair import Repair
 from aegis_replication._core.consensus.role import Role
@@ -57,7 +57,7 @@ class Raft(ReplicaView):
         now_ms: float,
         applied: LogIndex = 0,
         state_damage: str = "",
-        founding: Founding | None = None,
+        founding: Bootstrap | None = None,
     ) -> None:
         """Start as a follower with what the disk holds; an empty disk and `bootstrap` make the group's first entry.
 
@@ -112,10 +112,10 @@ class Raft(ReplicaView):
             return
         self._deliver(source, message)
 
-    def on_introduction(self, node: NodeId, introduction: Introduction) -> None:
+    def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
         """Note what `node`, perhaps this one, says of itself on a connection that was let pass."""
         state = self._state
-        state.introductions[node] = introduction
+        state.peer_infos[node] = introduction
         if state.is_damaged:
             self.repair.ask_one(node)
         if introduction.configuration > state.configurations.newest:  # also of a member: it may have been added anew
@@ -123,7 +123,7 @@ class Raft(ReplicaView):
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Take what was on its way to `peer` for lost: its connection ended. Who connects next may be another node."""
-        self._state.introductions.pop(peer, None)
+        self._state.peer_infos.pop(peer, None)
         self._change_role(self._role.on_peer_disconnected(peer))
 
     def on_refused(self) -> None:

@@ -87,7 +87,7 @@ class Repair:
 
     def ask_one(self, peer: NodeId) -> None:
         """Ask `peer` for what is missing, if it is there and its program knows the question."""
-        state, told = self._state, self._state.introductions.get(peer)
+        state, told = self._state, self._state.peer_infos.get(peer)
         losses = self._losses()
         if not losses or told is None or peer not in self._others():
             return
@@ -134,7 +134,7 @@ class Repair:
             return f"{said}: waiting for {', '.join(others)}, of which none holds it whole now"
         silent = [other for other in others if other not in lacking]
         without = f"; {', '.join(sorted(lacking))} can't help" if lacking else ""
-        told = self._state.introductions
+        told = self._state.peer_infos
         old = [other for other in silent if other in told and told[other].format_highest < FORMAT_NEEDED]
         until = f"; {', '.join(old)} {_CANNOT_BE_ASKED}" if old else ""
         return f"{said}: waiting for {', '.join(silent)}{without}{until}"

@@ -5,14 +5,14 @@ from random import Random
 from typing import Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
-from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.leader_lease import NEVER
 from aegis_replication._core.consensus.output import RoleChange
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.transition import FOLLOWER
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
 
@@ -33,7 +33,7 @@ class ReplicaState(PersistentState):
         "freshness",
         "guests",
         "heard_ms",
-        "introductions",
+        "peer_infos",
         "is_halted",
         "known_committed",
         "leader",
@@ -77,7 +77,7 @@ class ReplicaState(PersistentState):
         # How often this node, leading, has handed over to each node because that has a higher priority.
         self.preferred: dict[NodeId, int] = {}
         # What each node said of itself when it connected last, this one included.
-        self.introductions: dict[NodeId, Introduction] = {}
+        self.peer_infos: dict[NodeId, PeerInfo] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
         self.guests: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
@@ -85,7 +85,7 @@ class ReplicaState(PersistentState):
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
         self.known_committed = NOTHING
         # What the node of a new directory has to know before it begins a cluster; None: the directory isn't new.
-        self.founding: Founding | None = None
+        self.founding: Bootstrap | None = None
         # Messages from peers that made no sense and were dropped.
         self.dropped = 0
         # What is wrong with the snapshot, on this disk, that the log begins after; "" while nothing is. Until a leader
@@ -114,7 +114,7 @@ class ReplicaState(PersistentState):
 
     def priority_of(self, node: NodeId) -> int:
         """How much `node` wants to lead, as it said itself; 1, as most have, if it didn't."""
-        told = self.introductions.get(node)
+        told = self.peer_infos.get(node)
         return 1 if told is None else told.priority
 
     def is_stranger(self, node: NodeId) -> bool:
@@ -130,8 +130,8 @@ class ReplicaState(PersistentState):
 
     def forget_strangers(self) -> None:
         """Forget what nodes said of themselves that have left: another node may be added under the same name."""
-        for node in [node for node in self.introductions if self.is_stranger(node) and node != self.node]:
-            del self.introductions[node]
+        for node in [node for node in self.peer_infos if self.is_stranger(node) and node != self.node]:
+            del self.peer_infos[node]
 
     def forget_configurations(self, applied: LogIndex) -> None:
         """Forget the configurations that the one in force at `applied` has replaced."""
@@ -143,7 +143,7 @@ class ReplicaState(PersistentState):
 
         An applied configuration says it only where the leader doesn't: old entries may be from before a recovery.
         """
-        told = self.introductions.get(self.leader or "")
+        told = self.peer_infos.get(self.leader or "")
         origin = 0 if told is None else told.origin or self.configurations.oldest.origin
         if origin and not self.origin:
             self.set_origin(origin)

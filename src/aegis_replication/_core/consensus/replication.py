@@ -43,7 +43,7 @@ class Replication:
             if progress is not None and peer not in configuration.members:
                 continue  # it is leaving, and gets what is left to say
             # Under another data directory it holds nothing of what it acknowledged.
-            if progress is None or progress.is_of_another_directory(incarnation, state.introductions.get(peer)):
+            if progress is None or progress.is_of_another_directory(incarnation, state.peer_infos.get(peer)):
                 progress = self.progress[peer] = Progress(next_index, state.now_ms)
                 self.matches[peer] = 0
             progress.incarnation = incarnation

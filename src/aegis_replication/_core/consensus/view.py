@@ -7,8 +7,8 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.leader_lease import NEVER
-from aegis_replication._core.consensus.leadership_transfer import Handover
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.role import Role
 from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
@@ -71,20 +71,20 @@ class ReplicaView:
         return self._role
 
     @property
-    def handover(self) -> Handover | None:
+    def leadership_transfer(self) -> LeadershipTransfer | None:
         """The attempt to hand over that is under way."""
-        return self._role.handover if isinstance(self._role, Leader) else None
+        return self._role.leadership_transfer if isinstance(self._role, Leader) else None
 
     @property
     def may_propose(self) -> bool:
         """Whether this replica leads, and takes proposals now."""
-        return isinstance(self._role, Leader) and self._role.handover is None
+        return isinstance(self._role, Leader) and self._role.leadership_transfer is None
 
     @property
     def may_reconfigure(self) -> bool:
         """Whether this replica leads, and may append a configuration now."""
         role = self._role
-        return isinstance(role, Leader) and role.handover is None and not role.membership.change_refusal()
+        return isinstance(role, Leader) and role.leadership_transfer is None and not role.membership.change_refusal()
 
     @property
     def deadline_ms(self) -> float:
@@ -140,9 +140,9 @@ class ReplicaView:
         return self._state.configurations.index
 
     @property
-    def introductions(self) -> Mapping[NodeId, Introduction]:
+    def peer_infos(self) -> Mapping[NodeId, PeerInfo]:
         """What each node said of itself last."""
-        return self._state.introductions
+        return self._state.peer_infos
 
     @property
     def peer_addresses(self) -> dict[NodeId, str]:
@@ -155,7 +155,7 @@ class ReplicaView:
         stack = state.configurations
         guests = [node for node, entry in state.guests.items() if entry > stack.newest]
         addresses = dict(stack.current.addresses)
-        addresses.update({node: told.peer_address for node, told in state.introductions.items() if told.peer_address})
+        addresses.update({node: told.peer_address for node, told in state.peer_infos.items() if told.peer_address})
         return {node: addresses.get(node, "") for node in sorted({*stack.members, *guests} - {state.node})}
 
     # --- how current the state is ---

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final  # noqa: TID251  # objects are impo
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
-from aegis_replication._core.consensus.bootstrap import PATIENCE, Founding
-from aegis_replication._core.consensus.peer_info import Cause, Introduction, PeerRefusal
+from aegis_replication._core.consensus.bootstrap import PATIENCE, Bootstrap
+from aegis_replication._core.consensus.peer_info import Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
@@ -21,6 +21,7 @@ from aegis_replication._core.replica.effects import Effects, no_effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
     ChunkStored,
+    DiskSpaceChanged,
     Event,
     LeavingSoon,
     PeerConnected,
@@ -29,7 +30,6 @@ from aegis_replication._core.replica.events import (
     Persisted,
     Received,
     Requested,
-    RoomChanged,
     SnapshotFailed,
     SnapshotSaved,
     Ticked,
@@ -96,7 +96,7 @@ class ReplicationEngine:
         # What this node said of itself when it started; the same in all groups.
         self._own_introduction = next(iter(groups.values())).introduction
         # The peers and the introduction that the host was told last.
-        self._told: tuple[dict[NodeId, str], Introduction] = ({}, Introduction())
+        self._told: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
         # Made when the node first meets an object, from a seed that the host draws anew for each process.
         self.objects: ObjectService | None = None
         self.objects_seed = 0
@@ -116,14 +116,14 @@ class ReplicationEngine:
             PeerDisconnected: self._on_peer_disconnected,
             PeerConnected: self._on_peer_connected,
             LeavingSoon: self._on_leaving_soon,
-            RoomChanged: self._on_room_changed,
+            DiskSpaceChanged: self._on_room_changed,
             SnapshotSaved: self._on_snapshot_saved,
             SnapshotFailed: self._on_snapshot_failed,
             ChunkRead: self._on_chunk_read,
             ChunkStored: self._on_chunk_stored,
         }
 
-    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
+    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Bootstrap | None) -> Replica:
         """Return a new replica of `group` on this node."""
         return self._replica_type(group)(
             self.node,
@@ -192,7 +192,7 @@ class ReplicationEngine:
             self._after_collect(dirty, effects)
             has_new_members = self.home.has_new_members
             if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
-                self._end_founding()
+                self._end_bootstrap()
                 has_new_members = True
             if not self.origin and (origin := self.home.raft.origin):
                 self.origin = origin
@@ -206,7 +206,7 @@ class ReplicationEngine:
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
         """Do what follows for the whole node from what these replicas have done: nothing, while groups are fixed."""
 
-    def settle_leased(self, effects: Effects, now_ms: float) -> None:
+    def release_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
 
         `now_ms` must be read from the clock after these effects were taken. A lease that holds then held at each of its
@@ -219,7 +219,7 @@ class ReplicationEngine:
                 replica.reads.confirm_by_round(leased.queries)
         effects.leased = []
 
-    def _end_founding(self) -> None:
+    def _end_bootstrap(self) -> None:
         """Note that this node holds data now, so that no group waits any longer for what other founders say."""
         self.has_log = True
         if self.founding is not None:
@@ -245,7 +245,7 @@ class ReplicationEngine:
         """Whether there is work for another turn at once, although no event comes."""
         return bool(self._dirty) or (self.objects is not None and self.objects.has_more)
 
-    def peer_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+    def peer_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return why this node refuses `node`, by its data or by the members of its home group; None if it doesn't.
 
         Asked at every handshake, before anything else is taken from `node`.
@@ -262,7 +262,7 @@ class ReplicationEngine:
             )
         return self.home.raft.configurations.member_refusal(node, introduction)
 
-    def _sharding_refusal(self, node: NodeId, introduction: Introduction) -> PeerRefusal | None:
+    def _sharding_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
         own = self._own_introduction
         is_founding = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
@@ -280,7 +280,7 @@ class ReplicationEngine:
         self.home.administration.note_refusal(node, refusal.reason if refusal else "")
 
     @property
-    def introduction(self) -> Introduction:
+    def introduction(self) -> PeerInfo:
         """What this node says of itself when it connects now."""
         return msgspec.structs.replace(
             self._own_introduction,
@@ -382,7 +382,7 @@ class ReplicationEngine:
         for replica in self._all_replicas():
             self._introduce(replica, event.peer, event.introduction)
 
-    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
         """Tell one replica what a peer says of itself."""
         replica.on_introduction(peer, introduction)
         replica.compare_python(peer, introduction.python, self._effects)
@@ -392,7 +392,7 @@ class ReplicationEngine:
         for replica in self._all_replicas():
             replica.hand_over()
 
-    def _on_room_changed(self, event: RoomChanged) -> None:
+    def _on_room_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full. They share what room is left."""
         is_full = event.room_bytes is not None
         if is_full != any(replica.full for replica in self.replicas.values()):
@@ -422,7 +422,7 @@ class ReplicationEngine:
             replica.snapshot_flow.on_chunk_stored(event, self._effects)
 
 
-def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Founding | None:
+def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Bootstrap | None:
     """Return what keeps a node with an empty directory from founding a second cluster, until the others have answered.
 
     Returns None if the directory isn't empty, or if the node is the only founder and needn't wait for calls.
@@ -437,5 +437,5 @@ def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) 
         patience_ms = PATIENCE * spec.config.election_timeout_max_ms
         listening_ms = max(listening_ms, spec.listening_ms)
     if founders == {node}:
-        return Founding((), now_ms + listening_ms, is_alone=True) if listening_ms else None
-    return Founding(founders - {node}, now_ms + patience_ms)
+        return Bootstrap((), now_ms + listening_ms, is_alone=True) if listening_ms else None
+    return Bootstrap(founders - {node}, now_ms + patience_ms)

@@ -110,7 +110,7 @@ class Turn:
             if not effects:
                 return
             if effects.leased:
-                engine.settle_leased(effects, host.now_ms())
+                engine.release_leased(effects, host.now_ms())
             host.send_messages(effects)
             if effects.peer_addresses is not None:
                 host.set_peers(effects.peer_addresses)

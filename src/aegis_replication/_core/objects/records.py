@@ -8,7 +8,7 @@ import msgspec
 from xxhash import xxh3_128_intdigest
 
 from aegis_replication._core.objects.methods import type_of
-from aegis_replication._core.objects.version_vectors import Marks, Number
+from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 
@@ -40,8 +40,8 @@ class Piece(msgspec.Struct, array_like=True, tag=2):
     """A part of a copy of a store. A copy counts only when all its pieces are there."""
 
     position: Number  # from 0 on
-    slices: list[tuple[str, bytes, Marks | None]]  # an object's name, some entries, and with the last ones its marks
-    seen: Marks | None = None  # in the last piece: the changes that the copy holds
+    slices: list[tuple[str, bytes, Versions | None]]  # an object's name, some entries, and with the last ones its marks
+    seen: Versions | None = None  # in the last piece: the changes that the copy holds
 
     @property
     def size_bytes(self) -> int:
@@ -58,7 +58,7 @@ class Copied(NamedTuple):
 
     name: str
     state: Delta
-    marks: Marks
+    marks: Versions
     size_bytes: int
 
 
@@ -120,7 +120,7 @@ def digest_of(state: Delta) -> Generator[int, None, bytes]:
     return total.to_bytes(16)
 
 
-def pieces_of(objects: Iterable[Copied], seen: Marks, piece_bytes: int) -> Iterator[Piece]:
+def pieces_of(objects: Iterable[Copied], seen: Versions, piece_bytes: int) -> Iterator[Piece]:
     """Yield a copy of `objects` in pieces of about `piece_bytes`."""
     piece, size_bytes = Piece(0, []), 0
     for each in objects:
@@ -135,10 +135,10 @@ def pieces_of(objects: Iterable[Copied], seen: Marks, piece_bytes: int) -> Itera
     yield piece
 
 
-def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Marks]]:
+def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Versions]]:
     """Return the objects of a copy and the changes that it holds. Raises InvalidArgument or IncompatibleVersion."""
     objects: list[Copied] = []
-    seen: Marks = {}
+    seen: Versions = {}
     state, size_bytes = None, 0
     for piece in pieces:
         seen = piece.seen or seen

@@ -5,7 +5,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication._core.objects.records import Piece
-from aegis_replication._core.objects.version_vectors import Marks, Number
+from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.errors import InvalidArgument, LimitExceeded
 from aegis_replication.vector_clock.codec import is_unicode
 
@@ -33,7 +33,7 @@ class Update(_Request, frozen=True, tag="update"):
 
     kind: str
     call: bytes  # see `methods.encode_call`
-    needs: Marks  # the node refuses unless it has these changes
+    needs: Versions  # the node refuses unless it has these changes
     session: bytes
     sequence: Number
     floor: Number  # the lowest sequence whose answer the client still waits for
@@ -44,7 +44,7 @@ class Query(_Request, frozen=True, tag="query"):
 
     kind: str
     call: bytes
-    needs: Marks
+    needs: Versions
 
 
 class Wait(_Request, frozen=True, tag="wait"):
@@ -60,7 +60,7 @@ class Wait(_Request, frozen=True, tag="wait"):
     kind: str
     goal: Literal["spread", "gathered", "changed"]
     level: Level
-    marks: Marks
+    marks: Versions
     wait_ms: Number
 
 
@@ -96,7 +96,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
     """The reply to each request: its result, and the changes that the client has seen or made by it."""
 
     result: Any = None
-    marks: Marks = {}
+    marks: Versions = {}
 
 
 def check_name(name: object) -> None:

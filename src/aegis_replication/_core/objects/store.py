@@ -19,7 +19,7 @@ from aegis_replication._core.objects.records import (
     pieces_of,
     slices_of,
 )
-from aegis_replication._core.objects.version_vectors import Marks, advance, covers
+from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication.crdt import Delta, Replica
 from aegis_replication.errors import ActorReused, LimitExceeded, WrongObjectType
 
@@ -56,7 +56,7 @@ class Stored:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
-        self.marks: Marks = {}  # each actor's last change of it
+        self.marks: Versions = {}  # each actor's last change of it
         self.size_bytes = 0  # when it was last measured
         self.changed_bytes = 0  # of the entries in its changes since then
 
@@ -105,7 +105,7 @@ class ObjectStore:
     def __init__(self, actor: str, limits: ObjectLimits) -> None:
         self.actor, self.limits = actor, limits
         self.objects: dict[ObjectId, Stored] = {}
-        self.seen: Marks = {}
+        self.seen: Versions = {}
         self.is_whole = True  # False while a copy is being merged
         self.history = History(limits.history_bytes)
         self.touched: dict[ObjectId, None] = {}  # changed since whoever watches them has looked
@@ -125,7 +125,7 @@ class ObjectStore:
         """Return a new object of type `kind`."""
         return Stored(methods.type_of(kind)(self.actor))
 
-    def marks_of(self, id: ObjectId) -> Marks:
+    def marks_of(self, id: ObjectId) -> Versions:
         """Return each actor's last change of an object."""
         return self.objects[id].marks if id in self.objects else {}
 
@@ -215,17 +215,17 @@ class ObjectStore:
 
     # --- copies ---
 
-    def estimate_copy_bytes(self, known: Marks) -> int:
+    def estimate_copy_bytes(self, known: Versions) -> int:
         """Return about how large `freeze(known)` is."""
         return sum(_OBJECT_BYTES + each.likely_bytes for each in self.objects.values() if not covers(known, each.marks))
 
-    def freeze(self, known: Marks) -> Iterator[Piece]:
+    def freeze(self, known: Versions) -> Iterator[Piece]:
         """Return a copy, as of now, of the objects with changes beyond `known`. Pieces are made as they are pulled."""
         frozen = _Frozen({id: each for id, each in self.objects.items() if not (known and covers(known, each.marks))})
         self._frozen.add(frozen)
         return pieces_of(frozen, dict(self.seen), self.limits.message_bytes)
 
-    def merge_copy(self, objects: list[Copied], seen: Marks) -> Generator[int, None, ActorReused | None]:
+    def merge_copy(self, objects: list[Copied], seen: Versions) -> Generator[int, None, ActorReused | None]:
         """Merge all objects of a copy that holds the changes up to `seen`. Empties `objects`.
 
         If a running process was cloned, an object may be impossible to merge. It is left out, and its error returned.

@@ -5,15 +5,15 @@ from typing import Annotated, TypeAlias
 import msgspec
 
 Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-Marks: TypeAlias = dict[str, Number]
+Versions: TypeAlias = dict[str, Number]
 
 
-def covers(marks: Marks, other: Marks) -> bool:
+def covers(marks: Versions, other: Versions) -> bool:
     """Return whether `marks` reach at least as far as `other` for every actor."""
     return all(marks.get(actor, 0) >= number for actor, number in other.items())
 
 
-def advance(marks: Marks, other: Marks) -> None:
+def advance(marks: Versions, other: Versions) -> None:
     """Raise `marks` so that they cover `other`."""
     for actor, number in other.items():
         if number > marks.get(actor, 0):

@@ -28,7 +28,7 @@ from aegis_replication._core.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Introduction
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
 from aegis_replication.shard.reports import Report, Settle
@@ -165,7 +165,7 @@ class Limits(msgspec.Struct, frozen=True, array_like=True):
 class Hello(msgspec.Struct, frozen=True):
     """The handshake: the first packet of each side. Nothing else is parsed before it.
 
-    It carries a node's `Introduction`, in fields of the same names, and what only the connection needs. Their order is
+    It carries a node's `PeerInfo`, in fields of the same names, and what only the connection needs. Their order is
     that of the bytes, so a new field comes last.
     """
 
@@ -222,7 +222,7 @@ def is_refused_as_second(hello: Hello) -> bool:
     return hello.refusal_code == REFUSED_AS_SECOND
 
 
-def own_hello(cluster: str, node: NodeId, introduction: Introduction, limits: Limits) -> Hello:
+def own_hello(cluster: str, node: NodeId, introduction: PeerInfo, limits: Limits) -> Hello:
     """Return the handshake in which a node says `introduction` of itself."""
     return Hello(
         "peer",
@@ -235,7 +235,7 @@ def own_hello(cluster: str, node: NodeId, introduction: Introduction, limits: Li
     )
 
 
-def with_introduction(own: Hello, introduction: Introduction) -> Hello:
+def with_peer_info(own: Hello, introduction: PeerInfo) -> Hello:
     """Return `own` with what its node says of itself now.
 
     The commands stay as they are: a running program reads no others, and a transport may have had no room for them.
@@ -248,17 +248,17 @@ def encode_origin_notice(origin: int) -> bytes:
     return encode_reply(ORIGIN_NOTICE, OK, origin.to_bytes(8, "little"))
 
 
-def read_introduction(hello: Hello) -> Introduction:
+def read_peer_info(hello: Hello) -> PeerInfo:
     """Return what the node that sent `hello` says of itself."""
     facts = {name: getattr(hello, name) for name in _SHARED_FIELDS}
-    return Introduction(configuration=EntryId(hello.configuration_term, hello.configuration), **facts)
+    return PeerInfo(configuration=EntryId(hello.configuration_term, hello.configuration), **facts)
 
 
-_SHARED_FIELDS: Final = tuple(name for name in Introduction.__struct_fields__ if name != "configuration")
+_SHARED_FIELDS: Final = tuple(name for name in PeerInfo.__struct_fields__ if name != "configuration")
 """The fields that Introduction and Hello have in common, under one name. An entry's id is two numbers in Hello."""
 
 
-def _hello_fields(introduction: Introduction) -> dict[str, Any]:
+def _hello_fields(introduction: PeerInfo) -> dict[str, Any]:
     """Return the fields of Hello that carry an introduction."""
     entry = introduction.configuration
     facts = {name: getattr(introduction, name) for name in _SHARED_FIELDS}

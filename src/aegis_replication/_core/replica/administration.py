@@ -69,8 +69,8 @@ class Administration:
         entry: Entry | None = None
         if isinstance(request, Transfer):
             raft.transfer(request.target)
-            if raft.handover is not None:  # else this replica is the target
-                self._handovers.append((raft.handover.target, caller))
+            if raft.leadership_transfer is not None:  # else this replica is the target
+                self._handovers.append((raft.leadership_transfer.target, caller))
                 return
         elif isinstance(request, SetLease):
             entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
@@ -86,7 +86,7 @@ class Administration:
     def poll(self, now_ms: float, replies: Replies) -> bool:
         """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
-        if raft.handover is None:
+        if raft.leadership_transfer is None:
             for target, caller in self._handovers:
                 text = (
                     f"{target} did not take over: {raft.node} goes on leading. See how far {target} lags, and what its "
@@ -140,7 +140,7 @@ class Administration:
         """Return what this leader knows of one member."""
         raft = self._raft
         is_own = node == raft.node
-        told = raft.introductions.get(node)
+        told = raft.peer_infos.get(node)
         progress = role.replication.progress.get(node)
         match = role.replication.matches.get(node, 0)
         incarnation = configuration.incarnations.get(node, 0)

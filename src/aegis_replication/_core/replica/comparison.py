@@ -174,7 +174,7 @@ class StateComparison:
         """End the comparison under way if its time has come, or else start the next one."""
         if self._due_ms == inf:
             self._due_ms = now_ms + self._every_ms / 5  # soon: the former leader's last one may have been cut off
-        connected = self._raft.introductions
+        connected = self._raft.peer_infos
         if self._current is not None:
             self._current.forget_removed(self._raft.configuration.members)
             if self._current.is_over(connected, now_ms):

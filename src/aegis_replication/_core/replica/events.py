@@ -6,7 +6,7 @@ from typing import TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import ConnectionNumber, GroupId, NodeId
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import PeerMessage
 from aegis_replication.log import EntryId, SnapshotMeta
 
@@ -47,7 +47,7 @@ class PeerRefused(msgspec.Struct, frozen=True, gc=False):
     """A peer refused a connection: it said who it is, and that it doesn't speak with this node."""
 
     peer: NodeId
-    introduction: Introduction
+    introduction: PeerInfo
 
 
 class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
@@ -60,14 +60,14 @@ class PeerConnected(msgspec.Struct, frozen=True, gc=False):
     """A connection to or from a peer is up. `introduction` is what the peer says of itself."""
 
     peer: NodeId
-    introduction: Introduction = Introduction()
+    introduction: PeerInfo = PeerInfo()
 
 
 class LeavingSoon(msgspec.Struct, frozen=True, gc=False):
     """The node is about to stop, and hands over the groups that it leads."""
 
 
-class RoomChanged(msgspec.Struct, frozen=True, gc=False):
+class DiskSpaceChanged(msgspec.Struct, frozen=True, gc=False):
     """The disk is full, or has room again."""
 
     room_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
@@ -132,7 +132,7 @@ Event: TypeAlias = (
     | PeerDisconnected
     | PeerConnected
     | LeavingSoon
-    | RoomChanged
+    | DiskSpaceChanged
     | SnapshotSaved
     | SnapshotFailed
     | SnapshotsDropped

@@ -5,11 +5,11 @@ from typing import Any
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.auth.changes import AccessChanges
-from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import Message, StateDigest, StateWanted
 from aegis_replication._core.consensus.output import Output
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
@@ -86,7 +86,7 @@ class Replica:
         now_ms: float,
         addresses: dict[NodeId, str],
         pace: Pace,
-        founding: Founding | None = None,
+        founding: Bootstrap | None = None,
     ) -> None:
         self.node, self.group = node, group
         self.machine = spec.machine
@@ -256,7 +256,7 @@ class Replica:
         else:
             self.raft.step(source, message)
 
-    def on_introduction(self, node: NodeId, introduction: Introduction) -> None:
+    def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
         """Note what `node`, perhaps this one, says of itself."""
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
@@ -275,7 +275,7 @@ class Replica:
 
     def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:
         """Warn operators if `peer` runs a user's commands on another minor version of Python; once for each version."""
-        own = self.raft.introductions[self.node].python
+        own = self.raft.peer_infos[self.node].python
         is_mixed = bool(own and python) and minor_version(own) != minor_version(python)
         if is_mixed and self.programs.kind != KEYS_AND_VALUES and self._warned_pythons.get(peer) != python:
             self._warned_pythons[peer] = python
@@ -429,8 +429,8 @@ class Replica:
         if configuration is not self._configuration:
             self._configuration = configuration
             self.programs.set_members(configuration.members)
-            for node in configuration.members & self.raft.introductions.keys() - {self.node}:
-                self.programs.note_program(node, self.raft.introductions[node].commands)
+            for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
+                self.programs.note_program(node, self.raft.peer_infos[node].commands)
             self._compare_machines()
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)

@@ -6,7 +6,7 @@ import msgspec
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import RecoveredGroup
 from aegis_replication.state_machine.base import Machine
 
@@ -37,4 +37,4 @@ class GroupSpec(msgspec.Struct):
     snapshot_pieces: Iterable[bytes] | None = None  # the machine's state in `recovered.snapshot`
     snapshot_bytes: int = 0  # size of that snapshot, to say how much of it is loaded
     limits: ReplicaLimits = ReplicaLimits()
-    introduction: Introduction = Introduction()  # what this node says of itself
+    introduction: PeerInfo = PeerInfo()  # what this node says of itself

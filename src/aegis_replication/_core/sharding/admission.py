@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from aegis_replication._base.ids import FIRST_SHARD, GroupId, SessionId
-from aegis_replication._core.transactions.commands import Commit, Decide, Forget, Prepare, Resolve, anchor_of, place_of
+from aegis_replication._core.transactions.commands import Commit, Decide, Forget, Prepare, Resolve, place_of, primary_of
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard, ShardMap, token_of
@@ -17,7 +17,7 @@ def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Ca
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:
         _check_transaction(body, (shard.id, session, sequence))
-        if type(body) is Prepare and (anchor := anchor_of(body.transaction)) not in catalog.placements:
+        if type(body) is Prepare and (anchor := primary_of(body.transaction)) not in catalog.placements:
             return f"shard {anchor}, the anchor of this transaction, isn't known here yet: send again"
     strategy = catalog.sharding.strategy
     for key in () if body is None else keys_of(body):
@@ -33,12 +33,12 @@ def _check_transaction(command: Any, place: tuple[GroupId, SessionId, int]) -> N
     """Raise InvalidCommand if a command, sent to this shard, session and sequence, could not be settled rightly."""
     shard, session, _ = place
     if isinstance(command, Prepare):
-        if not session or anchor_of(command.transaction) <= shard:
+        if not session or primary_of(command.transaction) <= shard:
             raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its anchor")
     elif isinstance(command, Commit):
         if place_of(command.transaction) != place:
             raise InvalidCommand("a Commit must have the shard, session and sequence that its transaction's id names")
         if not all(FIRST_SHARD <= other < shard for other in command.others):
             raise InvalidCommand(f"a Commit in shard {shard} names {command.others[:10]}: name only lower shards")
-    elif isinstance(command, Decide) and any(anchor_of(transaction) != shard for transaction, _ in command.items):
+    elif isinstance(command, Decide) and any(primary_of(transaction) != shard for transaction, _ in command.items):
         raise InvalidCommand(f"shard {shard} is not the anchor of these transactions: send a Decide to their anchor")

@@ -21,7 +21,7 @@ _ENOUGH_BYTES: Final = 256 * 1024
 """Commands for each busy shard, and bytes in all, that end a pause: waiting for more would save little."""
 
 
-class Gathering:
+class Batching:
     """The commands of one node that their shards' replicas haven't been given yet."""
 
     __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands")

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import Demote, MemberChange, Promote, Remove
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, CatalogNode, Placement, Sharding
 from aegis_replication.shard.planning import HOLDING, Move, NodeState, place, plan
 
@@ -15,7 +15,7 @@ MOVES_AT_ONCE: Final = 2
 """How many shards are copied at the same time."""
 
 
-def found(sharding: Sharding, members: Configuration, survey: Survey) -> Catalog:
+def found(sharding: Sharding, members: Configuration, survey: NodeReports) -> Catalog:
     """Return the first catalog of a cluster."""
     catalog = note_nodes(Catalog(sharding=sharding), members, survey)
     factor = min(sharding.replication_factor, len(catalog.nodes))
@@ -33,7 +33,7 @@ def found(sharding: Sharding, members: Configuration, survey: Survey) -> Catalog
 # --- what has happened ----------------------------------------------------------------------------------------------
 
 
-def note_nodes(catalog: Catalog, members: Configuration, survey: Survey) -> Catalog:
+def note_nodes(catalog: Catalog, members: Configuration, survey: NodeReports) -> Catalog:
     """Return the catalog with the nodes that have come or gone, fallen silent, returned, or got a new directory."""
     nodes, placements = {}, dict(catalog.placements)
     may_give_up = not is_half_silent(catalog, survey)
@@ -52,13 +52,13 @@ def note_nodes(catalog: Catalog, members: Configuration, survey: Survey) -> Cata
     return replace(catalog, nodes=nodes, placements=placements)
 
 
-def is_half_silent(catalog: Catalog, survey: Survey) -> bool:
+def is_half_silent(catalog: Catalog, survey: NodeReports) -> bool:
     """Whether half of the nodes in use or more are silent. That looks like a failed network, which is waited for."""
     in_use = [node for node, row in catalog.nodes.items() if row.state != "lost"]
     return 2 * sum(node not in survey.reports for node in in_use) >= len(in_use)
 
 
-def note_settled(catalog: Catalog, survey: Survey) -> Catalog:
+def note_settled(catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with the moves that their shards' leaders report as done."""
     placements, copied = dict(catalog.placements), []
     for shard, placement in catalog.placements.items():
@@ -71,7 +71,7 @@ def note_settled(catalog: Catalog, survey: Survey) -> Catalog:
     )
 
 
-def note_leaders(catalog: Catalog, survey: Survey) -> Catalog:
+def note_leaders(catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with a shard's elected leader as the wanted one, where that has priority 0 or a full disk."""
     unable = {node for node, report in survey.reports.items() if report.is_full or not report.may_lead}
     placements = dict(catalog.placements)
@@ -85,7 +85,7 @@ def note_leaders(catalog: Catalog, survey: Survey) -> Catalog:
 # --- what is to be done ---------------------------------------------------------------------------------------------
 
 
-def plan_moves(catalog: Catalog, survey: Survey) -> list[Move]:
+def plan_moves(catalog: Catalog, survey: NodeReports) -> list[Move]:
     """Return all moves that the cluster needs. It is balanced only while all nodes in use answer."""
     states = _states(catalog, survey)
     holding = [node for node, state in states.items() if state in HOLDING]
@@ -94,14 +94,14 @@ def plan_moves(catalog: Catalog, survey: Survey) -> list[Move]:
     factor = min(catalog.sharding.replication_factor, len(holding))
     sites = {node: row.site for node, row in catalog.nodes.items()}
     balance = is_wanted and all(node in survey.reports for node in holding)
-    avoid = {node for node in holding if catalog.nodes[node].state != "up" or not survey.has_room(node)}
+    avoid = {node for node in holding if catalog.nodes[node].state != "up" or not survey.has_capacity(node)}
     arguments = (shards, states, factor, sites, balance, avoid)
     if arguments != survey.last_plan[0]:
         survey.last_plan = arguments, plan(shards, states, factor=factor, sites=sites, balance=balance, avoid=avoid)
     return survey.last_plan[1]
 
 
-def _states(catalog: Catalog, survey: Survey) -> dict[NodeId, NodeState]:
+def _states(catalog: Catalog, survey: NodeReports) -> dict[NodeId, NodeState]:
     """Return the state of each member for plans. If no others are left, lost and leaving nodes keep their replicas."""
     states = {node: row.state for node, row in sorted(catalog.nodes.items()) if not row.is_removed}
     for node, report in survey.reports.items():
@@ -115,7 +115,7 @@ def _states(catalog: Catalog, survey: Survey) -> dict[NodeId, NodeState]:
     return states
 
 
-def begin_moves(catalog: Catalog, survey: Survey) -> Catalog:
+def begin_moves(catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with the planned moves that may begin now."""
     moves, placements = plan_moves(catalog, survey), dict(catalog.placements)
     if not moves and all(node in survey.reports or row.state == "lost" for node, row in catalog.nodes.items()):
@@ -135,14 +135,14 @@ def begin_moves(catalog: Catalog, survey: Survey) -> Catalog:
     return replace(catalog, placements=placements)
 
 
-def _is_copying(placement: Placement, survey: Survey) -> bool:
+def _is_copying(placement: Placement, survey: NodeReports) -> bool:
     """Whether a move is under way that can go on. One that is stuck doesn't hold up the others."""
     if placement.is_settled or 2 * len(survey.copies(placement)) <= len(placement.settled_voters):
         return False
-    return all(survey.has_room(node) for node in placement.shard.voters if node not in placement.settled_voters)
+    return all(survey.has_capacity(node) for node in placement.shard.voters if node not in placement.settled_voters)
 
 
-def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
+def move_obstacle(move: Move, catalog: Catalog, survey: NodeReports) -> str:
     """Return why a move can't begin now; "" if it can."""
     placement = catalog.placements[move.shard]
     before = placement.shard.voters
@@ -150,7 +150,7 @@ def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
         return f"shard {move.shard} has no leader"
     arriving = set(before) - set(placement.settled_voters)
     is_called_off = any(
-        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not survey.has_room(node))
+        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not survey.has_capacity(node))
         for node in arriving
     )
     # A repair waits for no earlier move, which may itself be waiting for the lost node.
@@ -165,14 +165,14 @@ def move_obstacle(move: Move, catalog: Catalog, survey: Survey) -> str:
     return ""
 
 
-def next_member_change(catalog: Catalog, members: Configuration, survey: Survey) -> MemberChange | None:
+def next_member_change(catalog: Catalog, members: Configuration, survey: NodeReports) -> MemberChange | None:
     """Return the next change of the catalog's own members; None if there is none.
 
     A learner takes the vote of a node that is lost, leaves or was removed. A leaving node is removed once it holds
     nothing. One with a full disk isn't waited for: it may never store the revision that frees its replicas.
     """
     unfit = [node for node in members.voters if catalog.nodes[node].state not in HOLDING]
-    fit = [node for node in members.learners if catalog.nodes[node].state in HOLDING and survey.has_room(node)]
+    fit = [node for node in members.learners if catalog.nodes[node].state in HOLDING and survey.has_capacity(node)]
     has_vacancy = bool(unfit) or any(row.is_removed for row in catalog.nodes.values())
     if has_vacancy and fit and len(members.voters) - len(unfit) < CATALOG_VOTERS:
         return Promote(fit[0])

@@ -9,17 +9,17 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.messages import TimeoutNow
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
+    DiskSpaceChanged,
     LeavingSoon,
     PeerConnected,
     Persisted,
     Received,
     Requested,
-    RoomChanged,
     SnapshotsDropped,
     Ticked,
 )
@@ -27,12 +27,12 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.backups import ShardBackups
-from aegis_replication._core.sharding.batching import Gathering
+from aegis_replication._core.sharding.batching import Batching
 from aegis_replication._core.sharding.freeing import Freeing
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
-from aegis_replication._core.sharding.resolver import Settler
+from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_introduction, shard_spec
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
@@ -98,13 +98,13 @@ class ShardedEngine(ReplicationEngine):
         self.manager = Manager(self.home, options.founding)
         self._requests = ShardRequests(self.home, self.manager)
         # What each peer said of itself when it connected last, as shards are told it.
-        self._introductions: dict[NodeId, Introduction] = {}
+        self._introductions: dict[NodeId, PeerInfo] = {}
         # By shard: when this node may try again to hand it over to its wanted leader.
         self._handover_ms: dict[GroupId, float] = {}
-        self._settler = Settler(self.home, self.replicas, self._replica, self._saved, random)
+        self._settler = Resolver(self.home, self.replicas, self._replica, self._saved, random)
         self.backups = ShardBackups(self.replicas, self._replica, self._saved)
-        self._gathering = Gathering()
-        self._room = RoomChanged(None)
+        self._gathering = Batching()
+        self._room = DiskSpaceChanged(None)
         self._is_leaving = False
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
@@ -215,7 +215,7 @@ class ShardedEngine(ReplicationEngine):
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
         replica.raft.listen_to_all()
         for peer, introduction in self._introductions.items():
-            if peer in self.home.raft.introductions:  # still connected
+            if peer in self.home.raft.peer_infos:  # still connected
                 replica.on_introduction(peer, introduction)
         if self._room.room_bytes is not None:
             replica.on_room_changed(0, self._room.why, effects)
@@ -233,7 +233,7 @@ class ShardedEngine(ReplicationEngine):
         replica.has_new_members = False
         if replica.may_steer:
             self._replica(replica.group)
-            reconciliation.steer(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
+            reconciliation.reconcile(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
 
     # --- reports ---
 
@@ -323,7 +323,7 @@ class ShardedEngine(ReplicationEngine):
         self._introductions[event.peer] = shard_introduction(event.introduction)
         super()._on_peer_connected(event)
 
-    def _introduce(self, replica: Replica, peer: NodeId, introduction: Introduction) -> None:
+    def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
         """Tell one replica what a peer says of itself. The commands that it names are those of shards."""
         told = replace(introduction, commands=b"") if replica is self.home else self._introductions[peer]
         replica.on_introduction(peer, told)
@@ -333,7 +333,7 @@ class ShardedEngine(ReplicationEngine):
         self._is_leaving = True
         super()._on_leaving_soon(event)
 
-    def _on_room_changed(self, event: RoomChanged) -> None:
+    def _on_room_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
         self._room = event
         super()._on_room_changed(event)

@@ -18,7 +18,7 @@ from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import decisions, orders, splits
 from aegis_replication._core.sharding.catalog_machine import catalog_of, revision_command
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.overview import describe
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import Kind
@@ -38,7 +38,7 @@ class Manager:
         self._home, self._founding = home, founding
         # The term that `_survey` is of; 0: this node doesn't lead.
         self._term = 0
-        self._survey = Survey(home.raft.config.election_timeout_max_ms, home.now_ms)
+        self._survey = NodeReports(home.raft.config.election_timeout_max_ms, home.now_ms)
         # When to decide again.
         self._due_ms = 0.0
         # Requests that wait for their turn, and the caller whose revision is in the log and not applied yet.
@@ -89,7 +89,7 @@ class Manager:
                 raise ChangePending("the catalog's leader is new or busy: ask again in a moment")
             staying = members.members.difference(nodes, members.promotions.values())
             for node in nodes:
-                told = self._home.raft.introductions.get(node)
+                told = self._home.raft.peer_infos.get(node)
                 is_down = told is None or told.incarnation != members.incarnations.get(node, told.incarnation)
                 orders.check_removal(node, staying, self._catalog, self._survey, is_down=is_down)
 
@@ -134,7 +134,7 @@ class Manager:
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
         self._unanswered.clear()
-        self._term, self._survey = term, Survey(self._survey.period_ms, self._home.now_ms)
+        self._term, self._survey = term, NodeReports(self._survey.period_ms, self._home.now_ms)
 
     def _found(self, effects: Effects) -> bool:
         """Propose the first catalog. A node that was given no settings lets another one lead."""
@@ -184,7 +184,7 @@ class Manager:
         raft, catalog = self._home.raft, self._catalog
         if catalog.nodes[raft.node].state != "up":
             for node in raft.configuration.voters:
-                if catalog.nodes[node].state == "up" and self._survey.has_room(node):
+                if catalog.nodes[node].state == "up" and self._survey.has_capacity(node):
                     with suppress(ChangeRefused):
                         raft.transfer(node)
                         return True

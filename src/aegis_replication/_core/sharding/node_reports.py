@@ -12,7 +12,7 @@ ANSWER_PERIODS: Final = 5
 """A node answers if its last report is younger than so many periods."""
 
 
-class Survey:
+class NodeReports:
     """The reports that came during one leadership. A new leader knows none, and counts all silences from 0."""
 
     __slots__ = ("_heard_ms", "_now_ms", "age_ms", "last_plan", "reports", "period_ms")
@@ -50,7 +50,7 @@ class Survey:
         """Return for how long `node` has sent no report."""
         return self.age_ms - self._heard_ms.get(node, 0.0)
 
-    def has_room(self, node: NodeId) -> bool:
+    def has_capacity(self, node: NodeId) -> bool:
         """Whether `node` answers, and its disk isn't full."""
         return node in self.reports and not self.reports[node].is_full
 

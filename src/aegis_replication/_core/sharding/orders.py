@@ -17,7 +17,7 @@ from aegis_replication._core.protocol.management import (
     SplitShard,
 )
 from aegis_replication._core.sharding.decisions import move_obstacle
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.splits import order_split
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Catalog, CatalogNode, Placement
@@ -26,7 +26,7 @@ from aegis_replication.shard.planning import HOLDING, Move, crowding
 _REPLACE_AFTER_MS_MIN: Final = 1000
 
 
-def carry_out(request: ManagementRequest, catalog: Catalog, survey: Survey) -> Catalog:
+def carry_out(request: ManagementRequest, catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog after a request. Raises InvalidArgument, ChangeRefused or ChangePending."""
     if isinstance(request, SetNodeState):
         return _set_node_state(request, catalog)
@@ -79,7 +79,7 @@ def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
     return replace(catalog, nodes=nodes)
 
 
-def _move_replica(request: MoveReplica, catalog: Catalog, survey: Survey) -> Catalog:
+def _move_replica(request: MoveReplica, catalog: Catalog, survey: NodeReports) -> Catalog:
     """Begin to move one replica."""
     shard, source, target = request.shard, request.source, request.target
     placement = _placement(shard, catalog)
@@ -128,7 +128,9 @@ def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
     return [*removed, added] if is_wiped else removed
 
 
-def check_removal(node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: Survey, *, is_down: bool) -> None:
+def check_removal(
+    node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: NodeReports, *, is_down: bool
+) -> None:
     """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
     left = staying.intersection(survey.reports)
     for shard in catalog.held_by(node):

@@ -7,7 +7,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.sharding import splits
 from aegis_replication._core.sharding.decisions import MOVES_AT_ONCE, is_half_silent, plan_moves
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement
 from aegis_replication.shard.planning import HOLDING, Move
 from aegis_replication.shard.reports import ReplicaReport
@@ -16,7 +16,7 @@ _MOVE_PERIODS: Final = 2
 """About how many periods the changes of members of one move take, beside the copying."""
 
 
-def describe(catalog: Catalog, survey: Survey, bytes_per_second: int) -> ShardOverview:
+def describe(catalog: Catalog, survey: NodeReports, bytes_per_second: int) -> ShardOverview:
     """Return the overview. `bytes_per_second` is how fast replicas are expected to be copied."""
     shards = {shard: _shard_row(placement, survey) for shard, placement in sorted(catalog.placements.items())}
     unsettled = [catalog.placements[shard] for shard in shards if not catalog.placements[shard].is_settled]
@@ -52,14 +52,14 @@ def _copying(moves: Sequence[Move], catalog: Catalog) -> Iterator[Move]:
         voters[move.shard] = move.voters
 
 
-def _shard_row(placement: Placement, survey: Survey) -> ShardRow:
+def _shard_row(placement: Placement, survey: NodeReports) -> ShardRow:
     """Return the row of one shard, with the figures of its leader, or else of any copy."""
     shard, leader, copies = placement.shard, survey.leader(placement), survey.copies(placement)
     told = survey.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
     return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
 
 
-def _move_row(placement: Placement, row: ShardRow, survey: Survey) -> MoveRow:
+def _move_row(placement: Placement, row: ShardRow, survey: NodeReports) -> MoveRow:
     """Return the row of a move that is under way."""
     sources = tuple(node for node in placement.settled_voters if node not in row.voters)
     targets = tuple(node for node in row.voters if node not in placement.settled_voters)
@@ -67,7 +67,7 @@ def _move_row(placement: Placement, row: ShardRow, survey: Survey) -> MoveRow:
     return MoveRow(row.id, sources, targets, placement.why, copied_bytes, row.size_bytes)
 
 
-def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], survey: Survey) -> NodeRow:
+def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], survey: NodeReports) -> NodeRow:
     """Return the row of one node."""
     row, report, held = catalog.nodes[node], survey.reports.get(node), catalog.held_by(node)
     return NodeRow(
@@ -84,7 +84,7 @@ def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], survey
     )
 
 
-def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
+def _notes(catalog: Catalog, survey: NodeReports) -> Iterator[str]:
     """Yield what the manager waits for, and what it can't reach with these nodes."""
     factor = catalog.sharding.replication_factor
     holding = {node: row for node, row in sorted(catalog.nodes.items()) if row.state in HOLDING}
@@ -110,7 +110,7 @@ def _notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
         )
 
 
-def _majority_notes(catalog: Catalog, survey: Survey) -> Iterator[str]:
+def _majority_notes(catalog: Catalog, survey: NodeReports) -> Iterator[str]:
     """Yield a note if shards wait for silent nodes, which no repair can replace."""
     awaited = []
     for placement in catalog.placements.values():

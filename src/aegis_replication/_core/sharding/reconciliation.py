@@ -16,7 +16,7 @@ from aegis_replication.log import Kind
 from aegis_replication.shard.catalog import Catalog, Placement
 
 
-def steer(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
+def reconcile(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
     """If this replica leads, begin the next change towards its placement and the cluster's lease time."""
     placement, configuration = catalog.placements[raft.group], raft.configuration
     if not _may_change(raft) or is_outdated(placement, configuration):
@@ -40,7 +40,7 @@ def is_outdated(placement: Placement, configuration: Configuration) -> bool:
 def _may_change(raft: Raft) -> bool:
     """Whether this replica leads, and has committed its configuration and an entry of its own term."""
     role = raft.current_role
-    return isinstance(role, Leader) and role.handover is None and not role.membership.change_refusal()
+    return isinstance(role, Leader) and role.leadership_transfer is None and not role.membership.change_refusal()
 
 
 def _next_change(configuration: Configuration, placement: Placement, catalog: Catalog) -> MemberChange | None:

@@ -16,7 +16,7 @@ from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff, shard_state_of
 from aegis_replication._core.sharding.specs import first_snapshot
 from aegis_replication._core.sharding.splitter import Splitter
-from aegis_replication._core.transactions.commands import Prepare, Settling, Vote
+from aegis_replication._core.transactions.commands import Prepare, Resolution, Vote
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
@@ -103,7 +103,7 @@ class ShardReplica(Replica):
             effects.replies.append(self.not_leader(caller))
             return
         session, sequence, floor, body = self.machine.check(command)
-        if body is not None and not isinstance(body, Settling):  # these name no keys
+        if body is not None and not isinstance(body, Resolution):  # these name no keys
             command = encode_command(session, sequence, floor, Outdated())
         if self.full:
             effects.replies.append(self._no_room(caller))

@@ -58,7 +58,7 @@ class ShardRequests:
             what = f"node {home.node} knows no shards yet: ask again, or another node"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
-        own = home.raft.introductions[home.node].client_address
+        own = home.raft.peer_infos[home.node].client_address
         addresses = home.addresses | ({home.node: own} if own else {})
         routes = Routes(self._revision, self._map.strategy, list(self._map), addresses)
         reply_results([caller], [routes], effects.replies)

@@ -14,7 +14,7 @@ from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.transactions import resolution
-from aegis_replication._core.transactions.commands import PATIENCE_MS, Settling
+from aegis_replication._core.transactions.commands import PATIENCE_MS, Resolution
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.shard.reports import Settle
@@ -32,10 +32,10 @@ PENDING_MAX: Final = 1_024
 _CONNECTION: Final = -(2**62)
 """Stands for the settler where a request names the connection of its client."""
 
-_SETTLING: Final = msgspec.msgpack.Decoder(Settling)
+_SETTLING: Final = msgspec.msgpack.Decoder(Resolution)
 
 
-class Settler:
+class Resolver:
     """Begins to settle what is overdue in the shards that one node leads, and passes each next step on.
 
     Steps travel between nodes as Settle messages, which are never answered. `touch` returns the node's replica of a
@@ -55,7 +55,7 @@ class Settler:
         self._home, self._replicas, self._touch, self._saved, self._random = home, replicas, touch, saved, random
         self.due_ms = inf  # of the next look; infinite while nothing is unsettled
         # The commands that this node's replicas have yet to answer, by request number.
-        self.pending: dict[int, tuple[GroupId, Settling]] = {}
+        self.pending: dict[int, tuple[GroupId, Resolution]] = {}
         self._number = 0
 
     def watch(self, replicas: Iterable[Replica], now_ms: float) -> None:
@@ -108,7 +108,7 @@ class Settler:
 
     def _next_hop(self, shard: GroupId, replica: Replica | None) -> NodeId | None:
         """Return a node that leads `shard`, or else one that holds it, a connected one if any is known; or None."""
-        connected = self._home.raft.introductions.keys() - {self._home.node}
+        connected = self._home.raft.peer_infos.keys() - {self._home.node}
         if replica is not None and replica.raft.leader in connected:
             return replica.raft.leader
         placement = self._saved.catalog.placements.get(shard)
@@ -134,7 +134,7 @@ def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:
     for transaction, intent in waits.intents.prepared.items():
         grace_ms = 0.0 if transaction in awaited else GRACE_MS
         if waits.age_ms(transaction) >= intent.prepare.patience_ms + grace_ms:
-            yield resolution.ask_anchor(transaction, shard)
+            yield resolution.ask_primary(transaction, shard)
     for transaction, record in waits.intents.records.items():
         if waits.age_ms(transaction) < PATIENCE_MS + GRACE_MS:
             break  # the others are younger

@@ -9,7 +9,7 @@ from aegis_replication.shard.map import Strategy, split_token
 _TURN_KEYS: Final = 4_000
 
 
-class Weighing:
+class Sizing:
     """One pass over a shard's keys, a few thousand in each turn. Writes go on, so its figures are estimates."""
 
     __slots__ = ("_runs", "_strategy", "_weights", "is_done", "middle", "order", "size_bytes", "smaller_bytes")

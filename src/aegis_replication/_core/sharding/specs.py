@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import MEBIBYTE, RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import SplitOff
@@ -85,6 +85,6 @@ def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
     return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
 
 
-def shard_introduction(introduction: Introduction) -> Introduction:
+def shard_introduction(introduction: PeerInfo) -> PeerInfo:
     """Return what shards are told of a node. The catalog names their leaders, so only priority 0 counts."""
     return replace(introduction, peer_address="", configuration=NOTHING, priority=min(introduction.priority, 1))

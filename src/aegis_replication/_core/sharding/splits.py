@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol.management import SplitShard
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, SplitOrder
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
@@ -19,7 +19,7 @@ SPLITS_AT_ONCE: Final = 2
 """How many shards split for their size at the same time."""
 
 
-def note_splits(catalog: Catalog, survey: Survey) -> Catalog:
+def note_splits(catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with the splits that have happened, and without the orders that found no middle."""
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
@@ -33,16 +33,16 @@ def note_splits(catalog: Catalog, survey: Survey) -> Catalog:
     return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
 
 
-def order_oversized(catalog: Catalog, survey: Survey) -> Catalog:
+def order_oversized(catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with orders to split the shards that are too large, as far as they may split now."""
     free = SPLITS_AT_ONCE - sum(2 * len(survey.copies(each)) > len(each.settled_voters) for each in _under_way(catalog))
     for placement in oversized(catalog, survey):
-        if free > 0 and _has_room(catalog) and not _obstacle(placement, survey):
+        if free > 0 and _has_capacity(catalog) and not _obstacle(placement, survey):
             catalog, free = _ordered(catalog, placement, None), free - 1
     return catalog
 
 
-def oversized(catalog: Catalog, survey: Survey) -> Iterator[Placement]:
+def oversized(catalog: Catalog, survey: NodeReports) -> Iterator[Placement]:
     """Yield the shards that their leaders find too large."""
     for shard, placement in catalog.placements.items():
         told = survey.replica(survey.leader(placement), shard)
@@ -50,9 +50,9 @@ def oversized(catalog: Catalog, survey: Survey) -> Iterator[Placement]:
             yield placement
 
 
-def splitting(catalog: Catalog, survey: Survey) -> set[GroupId]:
+def splitting(catalog: Catalog, survey: NodeReports) -> set[GroupId]:
     """Return the shards that are ordered to split or will be next, and those whose new part isn't settled yet."""
-    due = [each for each in oversized(catalog, survey) if _has_room(catalog) and not _obstacle(each, survey)]
+    due = [each for each in oversized(catalog, survey) if _has_capacity(catalog) and not _obstacle(each, survey)]
     return {each.parent or each.shard.id for each in (*due, *_under_way(catalog))}
 
 
@@ -61,7 +61,7 @@ def _under_way(catalog: Catalog) -> list[Placement]:
     return [placement for placement in catalog.placements.values() if placement.split or placement.parent]
 
 
-def order_split(request: SplitShard, placement: Placement, catalog: Catalog, survey: Survey) -> Catalog:
+def order_split(request: SplitShard, placement: Placement, catalog: Catalog, survey: NodeReports) -> Catalog:
     """Return the catalog with an operator's order. Raises InvalidArgument, ChangeRefused or ChangePending."""
     shard = placement.shard
     if request.generation < shard.generation:
@@ -69,7 +69,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, sur
     at = None if request.at is None else _token_within(request.at, placement, catalog)
     if placement.split is not None and placement.split.at == at:
         return catalog
-    if not _has_room(catalog):
+    if not _has_capacity(catalog):
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
     if obstacle := _obstacle(placement, survey):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; ask again later")
@@ -91,12 +91,12 @@ def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
     return token
 
 
-def _has_room(catalog: Catalog) -> bool:
+def _has_capacity(catalog: Catalog) -> bool:
     """Whether the cluster may have one shard more than it has and has ordered."""
     return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
 
 
-def _obstacle(placement: Placement, survey: Survey) -> str:
+def _obstacle(placement: Placement, survey: NodeReports) -> str:
     """Return why a shard can't be ordered to split now; "" if it can."""
     if placement.split is not None:
         return "it is splitting already"
@@ -104,7 +104,7 @@ def _obstacle(placement: Placement, survey: Survey) -> str:
         return "it has no leader"
     if not placement.is_settled:
         return "it is moving"
-    full = [node for node in survey.copies(placement) if not survey.has_room(node)]
+    full = [node for node in survey.copies(placement) if not survey.has_capacity(node)]
     return f"the disk of {full[0]} is full" if full else ""
 
 

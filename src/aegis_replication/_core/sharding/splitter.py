@@ -5,7 +5,7 @@ from typing import Final
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.shard_machine import Release, ShardState, Split
-from aegis_replication._core.sharding.sizing import Weighing
+from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -21,7 +21,7 @@ class Splitter:
 
     def __init__(self, replica: Replica, state: ShardState) -> None:
         self._replica, self._state, self.term = replica, state, replica.raft.term
-        self._weighing: Weighing | None = None
+        self._weighing: Sizing | None = None
         # By how much the shard may have grown since the last weighing began, up to the entry `_counted`.
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
         # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
@@ -77,7 +77,7 @@ class Splitter:
                 is_due = order.at is None and order.number != number
             if not is_due:
                 return False
-            weighing = self._weighing = Weighing(self._state, catalog.sharding.strategy, order.number if order else 0)
+            weighing = self._weighing = Sizing(self._state, catalog.sharding.strategy, order.number if order else 0)
             self._written_bytes = 0
         weighing.advance()
         return True

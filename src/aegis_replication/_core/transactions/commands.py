@@ -134,7 +134,7 @@ class Decide(Message, frozen=True, tag=12):
         """Accept the command: decoding has checked the number of items."""
 
 
-Settling: TypeAlias = Resolve | Forget | Decide
+Resolution: TypeAlias = Resolve | Forget | Decide
 """The commands that need no session: they may come late, and any number of times."""
 
 
@@ -167,7 +167,7 @@ def place_of(transaction: TransactionId) -> tuple[GroupId, SessionId, int]:
     return _ID.unpack(transaction)
 
 
-def anchor_of(transaction: TransactionId) -> GroupId:
+def primary_of(transaction: TransactionId) -> GroupId:
     """Return the shard that decides a transaction."""
     return place_of(transaction)[0]
 

@@ -16,7 +16,7 @@ from aegis_replication._core.transactions.commands import (
     Vote,
     transaction_id,
 )
-from aegis_replication._core.transactions.resolution import Step, ask_anchor, tell
+from aegis_replication._core.transactions.resolution import Step, ask_primary, tell
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, Operation
 
 
@@ -102,7 +102,7 @@ class Coordinator:
     def end(self) -> list[Step]:
         """Return the steps that release the locks of this attempt. No further round of it may be sent."""
         if self.is_in_doubt:
-            return [ask_anchor(self.transaction, shard) for shard in self._others]
+            return [ask_primary(self.transaction, shard) for shard in self._others]
         votes = self._votes
         holding = [shard for shard in self._asked if shard not in votes or votes[shard].verdict == "prepared"]
         return [tell(self.transaction, shard, is_committed=self.is_committed) for shard in holding]

@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
-from aegis_replication._core.transactions.commands import Commit, Prepare, Settling, TransactionId, Vote
+from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, TransactionId, Vote
 from aegis_replication._core.transactions.intents import Intents
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.log import Entry
@@ -33,7 +33,7 @@ dead client has left in the queue would lock the key for another second."""
 
 _SEND_AGAIN: Final = "other transactions want these keys, too: send again"
 _COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Settling | None])
+_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
 _QUERY: Final = msgspec.msgpack.Decoder(Query)
 _NOTABLE: Final = frozenset((Failure, Vote))
 

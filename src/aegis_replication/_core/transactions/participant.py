@@ -20,9 +20,9 @@ from aegis_replication._core.transactions.commands import (
     Unsettled,
     UnsettledPart,
     Vote,
-    anchor_of,
     format_id,
     place_of,
+    primary_of,
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE
@@ -113,7 +113,7 @@ class Participant(KeyValueMachine):
         holder = self.intents.holder(wanted)
         if holder is None:
             return None
-        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, which shard {anchor_of(holder)} has to decide")
+        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, which shard {primary_of(holder)} has to decide")
 
     # --- two-phase commit ---
 

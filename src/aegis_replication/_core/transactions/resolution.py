@@ -12,10 +12,10 @@ from aegis_replication._core.transactions.commands import (
     ITEMS_MAX,
     Decide,
     Forget,
+    Resolution,
     Resolve,
-    Settling,
     TransactionId,
-    anchor_of,
+    primary_of,
 )
 
 
@@ -23,13 +23,13 @@ class Step(NamedTuple):
     """One item of a settling command, and the shard that it goes to."""
 
     shard: GroupId
-    kind: type[Settling]
+    kind: type[Resolution]
     item: tuple[TransactionId, Any]
 
 
-def ask_anchor(transaction: TransactionId, shard: GroupId) -> Step:
+def ask_primary(transaction: TransactionId, shard: GroupId) -> Step:
     """Return the first step in settling a transaction of unknown outcome that `shard` may have prepared."""
-    return Step(anchor_of(transaction), Decide, (transaction, shard))
+    return Step(primary_of(transaction), Decide, (transaction, shard))
 
 
 def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> Step:
@@ -37,18 +37,18 @@ def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> S
     return Step(shard, Resolve, (transaction, is_committed))
 
 
-def steps_after(shard: GroupId, command: Settling, result: Any) -> list[Step]:
+def steps_after(shard: GroupId, command: Resolution, result: Any) -> list[Step]:
     """Return the steps that follow once `shard` has carried out `command` with this result."""
     if isinstance(command, Decide):
         return [tell(*item, is_committed=found) for item, found in zip(command.items, result, strict=True)]
     if isinstance(command, Resolve):
-        return [Step(anchor_of(each), Forget, (each, shard)) for each, is_committed in command.items if is_committed]
+        return [Step(primary_of(each), Forget, (each, shard)) for each, is_committed in command.items if is_committed]
     return []
 
 
-def commands_for(steps: Iterable[Step]) -> list[tuple[GroupId, Settling]]:
+def commands_for(steps: Iterable[Step]) -> list[tuple[GroupId, Resolution]]:
     """Return as few commands as hold all `steps`, each with its shard."""
-    gathered: dict[tuple[GroupId, type[Settling]], list[Any]] = {}
+    gathered: dict[tuple[GroupId, type[Resolution]], list[Any]] = {}
     for shard, kind, item in steps:
         gathered.setdefault((shard, kind), []).append(item)
     return [

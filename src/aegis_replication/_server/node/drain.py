@@ -38,5 +38,5 @@ class Drain:
         """End the waiting in `run` if no hand-over is under way any more. The node calls it after each turn."""
         if self._ended is None or self._ended.done():
             return
-        if not any(replica.raft.handover is not None for replica in self._replicas()):
+        if not any(replica.raft.leadership_transfer is not None for replica in self._replicas()):
             self._ended.set_result(None)

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from aegis_replication._base.clock import now_seconds
-from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.backlog import Backlog
@@ -40,12 +40,12 @@ class LogWork:
         stall_ms: float,
         on_flushed: Callable[[Sequence[LogWrite]], None],
         on_failed: Callable[[BaseException], None],
-        on_room: Callable[[RoomChanged], None],
+        on_capacity: Callable[[DiskSpaceChanged], None],
     ) -> None:
         self._storage, self._loop = storage, loop
         self._flusher = Flusher(storage, loop, stall_ms=stall_ms)
         self._quiet_seconds = quiet_ms / 1000.0
-        self._on_flushed, self._on_failed, self._on_room = on_flushed, on_failed, on_room
+        self._on_flushed, self._on_failed, self._on_room = on_flushed, on_failed, on_capacity
         self._backlog = Backlog(storage, self._write)
         self._last_write_at = now_seconds()
         # Whether the last record is a mark. A recovered log may end without one.
@@ -76,13 +76,13 @@ class LogWork:
         self._storage.write(writes, durable=False)
         self._unflushed.extend(writes)
         if self._flushing is None:
-            self._flush_aside()
+            self._flush_in_background()
         return False
 
     def _report_room(self) -> None:
-        """Report, to the log and to `on_room`, if the room on a full disk has changed since the last report."""
+        """Report, to the log and to `on_capacity`, if the room on a full disk has changed since the last report."""
         was_full = self._backlog.is_full
-        news = self._backlog.room_change()
+        news = self._backlog.space_change()
         if news is None:
             return
         room_bytes, why_full = news
@@ -95,9 +95,9 @@ class LogWork:
             )
         elif not why_full:
             log.info("node=%s: the disk has room again: writes go on", self._storage.identity.node)
-        self._on_room(RoomChanged(room_bytes, why_full))
+        self._on_room(DiskSpaceChanged(room_bytes, why_full))
 
-    def _flush_aside(self) -> None:
+    def _flush_in_background(self) -> None:
         """Begin to flush all that was written so far, beside the event loop."""
         self._flushing, self._unflushed = self._unflushed, []
         self._flusher.start(self._on_flush_ended)
@@ -111,7 +111,7 @@ class LogWork:
             return
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
-            self._flush_aside()
+            self._flush_in_background()
         self._schedule_maintenance()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
@@ -144,7 +144,7 @@ class LogWork:
                 self._schedule_maintenance()
                 self._report_room()
             elif not self._flusher.is_inline:
-                self._flush_aside()  # a slow disk must not hold up the event loop for a mark either
+                self._flush_in_background()  # a slow disk must not hold up the event loop for a mark either
 
     def _schedule_maintenance(self) -> None:
         """Have `_maintain` run in the next iteration of the event loop, unless it is scheduled already."""

@@ -139,7 +139,7 @@ class Node:
             stall_ms=self.options.config.election_timeout_min_ms,
             on_flushed=self._on_flushed,
             on_failed=self._fail,
-            on_room=self._queue_event,
+            on_capacity=self._queue_event,
         )
         self._snapshot_work = SnapshotWork(
             self.id, self.storage, self._loop, answer=self._on_snapshot_answer, news=self.news
@@ -308,7 +308,7 @@ class Node:
 
     def judge_peer(self, hello: wire.Hello) -> str:
         """Return why the sender of `hello` gets no connection, or "". The answer is kept for operators."""
-        refusal = self.engine.peer_refusal(hello.node, wire.read_introduction(hello))
+        refusal = self.engine.peer_refusal(hello.node, wire.read_peer_info(hello))
         self.engine.note_refusal(hello.node, refusal)
         return refusal.reason if refusal else ""
 
@@ -317,12 +317,12 @@ class Node:
         self._refusals[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
         # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
         if not wire.is_refused_as_second(hello):
-            self._turn.from_peers.append(PeerRefused(hello.node, wire.read_introduction(hello)))
+            self._turn.from_peers.append(PeerRefused(hello.node, wire.read_peer_info(hello)))
         self._schedule_turn()
 
     def on_peer_called(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` has connected to this node."""
-        self._turn.from_peers.append(PeerConnected(hello.node, wire.read_introduction(hello)))
+        self._turn.from_peers.append(PeerConnected(hello.node, wire.read_peer_info(hello)))
         self._schedule_turn()
 
     def on_peer_up(self, hello: wire.Hello) -> None:

@@ -18,7 +18,7 @@ from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._core.transactions.commands import anchor_of, format_id
+from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED, is_decommissioned
 from aegis_replication._server.node.startup import NodeOptions
@@ -235,7 +235,7 @@ def lock_status(waits: LockWaits) -> dict[str, Any]:
         "waiting_requests": len(waits.waiters),
         "oldest_lock": None if oldest is None else format_id(oldest),
         "oldest_lock_ms": round(age_ms),
-        "waits_for_shard": None if oldest is None else anchor_of(oldest),
+        "waits_for_shard": None if oldest is None else primary_of(oldest),
     }
 
 

@@ -11,7 +11,7 @@ from aegis_replication._base.clock import now_ms
 from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.replica import Replica
@@ -33,7 +33,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     config: RaftConfig
     cluster: str = "aegis"
-    introduction: Introduction = Introduction()  # what the node says of itself in its first handshakes
+    introduction: PeerInfo = PeerInfo()  # what the node says of itself in its first handshakes
     listening_seconds: float = 0.0  # for which a lone founder waits for members of an earlier cluster to call it
     transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken

@@ -20,7 +20,7 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.storage.snapshots import FileSnapshots
 
 
-class Refounding(msgspec.Struct):
+class ShardBootstrap(msgspec.Struct):
     """A new cluster that knows nothing of the old nodes. Call `add_shard` for each shard, then `catalog`."""
 
     incarnations: Mapping[NodeId, int]  # of all its nodes; 0: not known yet

@@ -35,7 +35,7 @@ class SetAside(msgspec.Struct, frozen=True):
     is_sharded: bool = False  # False also if the identity is damaged
 
 
-def set_aside(
+def quarantine(
     directory: str | os.PathLike[str], stamp: str, *, is_to_change: bool, files: Files | None = None
 ) -> SetAside:
     """Move the files of a stopped node to `set-aside-STAMP` in its directory. Without `is_to_change` only say which.

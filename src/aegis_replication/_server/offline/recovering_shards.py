@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.configuration import Intervention
-from aegis_replication._server.offline.bootstrap import Refounding, save_snapshot
+from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
 from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
 from aegis_replication.errors import ChangeRefused, InvalidArgument
@@ -130,7 +130,7 @@ def _rewrite(
 
     In between, the old cluster refuses these nodes, and they open no shard: no catalog names their directories.
     """
-    new = Refounding({node: random.getrandbits(64) for node in storages}, random.getrandbits(64))
+    new = ShardBootstrap({node: random.getrandbits(64) for node in storages}, random.getrandbits(64))
     for node, storage in storages.items():
         with storage_errors(storage.path):
             write_identity(RealFiles(), storage.path, storage.identity.renewed(new.incarnations[node]))

@@ -14,7 +14,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId, node_id
 from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
-from aegis_replication._server.offline.bootstrap import Refounding, save_snapshot
+from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -121,11 +121,11 @@ def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now
     """Return the first snapshots of one founder of a sharded cluster: the new catalog, and its shards."""
     head, machine = backup.head, catalog_machine()
     if len(founders) == 1:
-        new = Refounding({identity.node: identity.incarnation}, identity.incarnation)
+        new = ShardBootstrap({identity.node: identity.incarnation}, identity.incarnation)
     else:
         # Each founder must compute the same bytes. Another file, list or format gives an origin that is refused.
         origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders, FORMAT_COORDINATION)))
-        new, now_ms = Refounding(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
+        new, now_ms = ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
     machine.restore(backup.pieces())
     catalog = catalog_of(machine)
     if differing := catalog.placements.keys() ^ (backup.parts.keys() - {CATALOG_GROUP}):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split, SplitOff, shard_state_of
-from aegis_replication._core.transactions.commands import Forget, Resolve, TransactionId, anchor_of
+from aegis_replication._core.transactions.commands import Forget, Resolve, TransactionId, primary_of
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard
@@ -73,7 +73,7 @@ class ShardStates:
         if state.generation < shard.generation:
             self._cut(machine, shard.end)
             state.generation = shard.generation
-        self._resolve(machine, [each for each in state.intents.prepared if anchor_of(each) not in self.shards])
+        self._resolve(machine, [each for each in state.intents.prepared if primary_of(each) not in self.shards])
         untold = [(each, other) for each, record in state.intents.records.items() for other in record.untold]
         _carry_out(machine, Forget(tuple(item for item in untold if item[1] not in self.shards)))
         if state.split_off is not None:

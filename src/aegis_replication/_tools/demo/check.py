@@ -12,10 +12,10 @@ import msgspec
 from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.demo.copies import Copies, compare_groups
-from aegis_replication._tools.demo.leader_monitor import Leadership, Watch
+from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadership
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import Record, unicode_records
-from aegis_replication._tools.demo.shard_check import Counters, NodeChanges, ShardFigures, ShardTrial
+from aegis_replication._tools.demo.shard_check import Counters, NodeChanges, ShardMetrics, ShardTrial
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import AegisError, Unavailable
 
@@ -51,7 +51,7 @@ class Proof(msgspec.Struct):
     killed: NodeId = ""
     compared_index: int = 0
     python: str = platform.python_version()
-    sharded: ShardFigures | None = None
+    sharded: ShardMetrics | None = None
 
     def report(self) -> dict[str, Any]:
         """Return the fields as plain values, those of `sharded` among the others."""
@@ -82,7 +82,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
         sharded=trial.figures if trial else None,
     )
     led = " the catalog" if trial else ""
-    watch = Watch(cluster, lambda leader: progress.say(f"  {leader.node} leads{led} in term {leader.term}"))
+    watch = LeaderMonitor(cluster, lambda leader: progress.say(f"  {leader.node} leads{led} in term {leader.term}"))
     try:
         progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
         watch.start()
@@ -281,7 +281,7 @@ async def _count_lost(
     return lost
 
 
-def _take_figures(proof: Proof, watch: Watch, nodes: Collection[NodeId]) -> None:
+def _take_figures(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeId]) -> None:
     """What the nodes said of themselves at the end."""
     proof.leaders = tuple(watch.leaders)
     proof.elections = len(watch.leaders)

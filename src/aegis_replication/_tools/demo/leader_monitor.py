@@ -23,7 +23,7 @@ class Leadership(msgspec.Struct, frozen=True):
     silent_ms: float | None  # since the leader before it was last heard; None for the first
 
 
-class Watch:
+class LeaderMonitor:
     """Keeps the list of leaders, and the last status that each process gave."""
 
     def __init__(

@@ -9,7 +9,7 @@ from typing import Any
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.demo.control import Control, runtime_directory
-from aegis_replication._tools.demo.leader_monitor import Leadership, Watch
+from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadership
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown
 
@@ -29,7 +29,7 @@ class Playground:
         wall_clock: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
     ) -> None:
         self._cluster, self._say, self._on_ready, self._wall_clock = cluster, say, on_ready, wall_clock
-        self._watch = Watch(cluster, self._on_leader)
+        self._watch = LeaderMonitor(cluster, self._on_leader)
         self._loop: asyncio.AbstractEventLoop
         self._stopping = asyncio.Event()
         self._expected_dead: set[NodeId] = set()

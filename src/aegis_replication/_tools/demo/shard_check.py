@@ -42,7 +42,7 @@ class NodeChanges(msgspec.Struct, frozen=True):
             raise ConfigError(f"--lose {self.lose}: {factor} replicas need as many nodes afterwards: give --nodes 5")
 
 
-class ShardFigures(msgspec.Struct):
+class ShardMetrics(msgspec.Struct):
     """What the proof measures on shards. The names are the report's keys; docs/commands.md defines them."""
 
     shards: int = 0
@@ -101,7 +101,7 @@ class ShardTrial:
 
     def __init__(self, cluster: LocalProcesses, changes: NodeChanges, progress: Progress) -> None:
         self._cluster, self._changes, self._progress = cluster, changes, progress
-        self.figures = ShardFigures()
+        self.figures = ShardMetrics()
 
     async def start_joiners(self) -> None:
         """Start the new nodes with --join."""

@@ -17,7 +17,7 @@ from aegis_replication._tools.verify.changes import CLUSTER, Changes, trouble_pa
 from aegis_replication._tools.verify.faulty_node import Trouble
 from aegis_replication._tools.verify.flood import GROWTH_BYTES_MAX, flood, watch_growth
 from aegis_replication._tools.verify.plan import Fault
-from aegis_replication._tools.verify.stalls import Watch
+from aegis_replication._tools.verify.stalls import StallMonitor
 
 _CHECK_SECONDS: Final = 0.2  # how often it is looked whether a node has ended by itself
 _RESTART_SECONDS: Final = 0.5
@@ -40,7 +40,7 @@ class Nemesis:
         self.wrong: list[str] = []
         # Killed, to be started again by whoever killed them.
         self._down: set[NodeId] = set()
-        self.watch = Watch(cluster)
+        self.watch = StallMonitor(cluster)
         # How many faults of now are on a link; the last one to end makes it well.
         self._broken: Counter[Link] = Counter()
         self._trouble: dict[NodeId, Trouble] = {}

@@ -94,7 +94,7 @@ def has_majority(
     )
 
 
-class Watch:
+class StallMonitor:
     """Notes what is so while faults strike. Whoever strikes keeps `faults`, `paused`, `silent` and `wiped` true."""
 
     def __init__(self, cluster: LocalProcesses) -> None:

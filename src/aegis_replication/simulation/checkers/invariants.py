@@ -40,7 +40,7 @@ _FORGETTING = ("older_copy", "rot_tail", "disk_wiped")
 """After these a node may lack what it has acknowledged."""
 
 
-class Watch:
+class InvariantChecker:
     """The checkers of one run. Each of its methods raises InvariantBroken when a promise was broken."""
 
     __slots__ = (
@@ -186,7 +186,7 @@ class Watch:
         self.levels[group].forget(node)
         self.members[group].forget(node)
 
-    def set_aside(self, node: NodeId) -> Callable[[], None]:
+    def quarantine(self, node: NodeId) -> Callable[[], None]:
         """Another disk is mounted in the place of `node`'s; what comes back says that its own is there again."""
         put_back = self._returning(node, self._shadows(node))
         self.forget(node)
@@ -210,7 +210,7 @@ class Watch:
 
         return put_back
 
-    def bring(self, node: NodeId, other: "Watch") -> None:
+    def bring(self, node: NodeId, other: "InvariantChecker") -> None:
         """The disk of `node` comes from another cluster, which `other` has watched."""
         self.foreign.add(node)
         self.durability.shadows.update(other._shadows(node))

@@ -6,7 +6,7 @@ The counter only counts up by one. Each element is added once, and removed only 
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aegis_replication._core.objects.version_vectors import Marks
+from aegis_replication._core.objects.version_vectors import Versions
 
 COUNTER: Final = ("counter", "PNCounter")
 SET: Final = ("set", "ORSet")
@@ -25,13 +25,13 @@ class Tally:
     """The updates of all clients. Each acknowledged one has the marks of its answer, where those are known."""
 
     def __init__(self) -> None:
-        self.increments: list[Marks] = []
+        self.increments: list[Versions] = []
         self.unknown_increments = 0
         self.spread_increments = 0  # acknowledged by a majority
-        self.kept: dict[str, Marks] = {}  # elements that were added, and that nobody has tried to remove
-        self.removed: dict[str, Marks] = {}
+        self.kept: dict[str, Versions] = {}  # elements that were added, and that nobody has tried to remove
+        self.removed: dict[str, Versions] = {}
 
-    def judge(self, count: int, elements: set[str], must_stand: Callable[[Marks], bool] = lambda _: True) -> Verdict:
+    def judge(self, count: int, elements: set[str], must_stand: Callable[[Versions], bool] = lambda _: True) -> Verdict:
         """Judge the last values. `must_stand` says which acknowledged updates no fault may have destroyed."""
         least, most = sum(map(must_stand, self.increments)), len(self.increments) + self.unknown_increments
         back = [each for each, marks in self.removed.items() if each in elements and must_stand(marks)]
@@ -55,12 +55,12 @@ class SessionView:
         self._shown: set[str] = set()  # read last, or added since
         self._gone: set[str] = set()  # removed by it, or seen to go
 
-    def on_incremented(self, marks: Marks) -> None:
+    def on_incremented(self, marks: Versions) -> None:
         """Note an acknowledged increment."""
         self._count += 1
         self._tally.increments.append(marks)
 
-    def on_added(self, element: str, marks: Marks) -> None:
+    def on_added(self, element: str, marks: Versions) -> None:
         """Note an acknowledged add."""
         self.own.append(element)
         self._shown.add(element)
@@ -71,7 +71,7 @@ class SessionView:
         del self._tally.kept[self.own[0]]
         return self.own.pop(0)
 
-    def on_removed(self, element: str, marks: Marks) -> None:
+    def on_removed(self, element: str, marks: Versions) -> None:
         """Note an acknowledged remove."""
         self._gone.add(element)
         self._tally.removed[element] = marks

@@ -17,8 +17,8 @@ from aegis_replication._core.transactions.commands import (
     Decide,
     Forget,
     Prepare,
+    Resolution,
     Resolve,
-    Settling,
     format_id,
     place_of,
 )
@@ -30,7 +30,7 @@ from aegis_replication.state_machine import commands as ask
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
-_Body: TypeAlias = ask.Command | ask.Lift | Prepare | Commit | Settling | Split | Release | Outdated | None
+_Body: TypeAlias = ask.Command | ask.Lift | Prepare | Commit | Resolution | Split | Release | Outdated | None
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 

@@ -9,14 +9,14 @@ from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus import leader as leading
 from aegis_replication._core.consensus import membership as changing
 from aegis_replication._core.consensus import quorum, voting
-from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.changes import MemberChange
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.leader import Leader
-from aegis_replication._core.consensus.leadership_transfer import Handover
+from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer
 from aegis_replication._core.consensus.membership import Membership
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.transition import Transition
@@ -115,14 +115,14 @@ def _stay(take_step: Any, leader: Leader) -> Transition | None:
 # --- disks made anew ------------------------------------------------------------------------------------------------
 
 
-def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: Introduction) -> None:
+def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: PeerInfo) -> None:
     return None
 
 
 # --- data of another cluster ----------------------------------------------------------------------------------------
 
 
-def _take_any_origin(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: Introduction) -> Any:
+def _take_any_origin(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: PeerInfo) -> Any:
     return peer_refusal(engine, node, msgspec.structs.replace(introduction, origin=0))
 
 
@@ -141,16 +141,16 @@ def _believe_entries(note_origin: Any, state: ReplicaState) -> None:
 # --- handing over ---------------------------------------------------------------------------------------------------
 
 
-def _send_at_once(handover: Handover, progress: Progress | None, last_index: LogIndex) -> bool:
-    return not handover.is_sent and progress is not None
+def _send_at_once(leadership_transfer: LeadershipTransfer, progress: Progress | None, last_index: LogIndex) -> bool:
+    return not leadership_transfer.is_sent and progress is not None
 
 
 def _propose_on(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Any:
-    handover, leader.handover = leader.handover, None
+    leadership_transfer, leader.leadership_transfer = leader.leadership_transfer, None
     try:
         return propose(leader, *arguments, **options)
     finally:
-        leader.handover = handover
+        leader.leadership_transfer = leadership_transfer
 
 
 def _is_only_voter(state: ReplicaState) -> bool:
@@ -161,29 +161,29 @@ def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
     return not commands.write_in_flight and commands._raft.is_leader
 
 
-def _elect_all_the_same(founding: Founding, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
+def _elect_all_the_same(founding: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
     return last_index > 1 or founding.may_begin(now_ms)
 
 
-def _found_at_once(has_asked: Any, founding: Founding, now_ms: float) -> bool:
+def _found_at_once(has_asked: Any, founding: Bootstrap, now_ms: float) -> bool:
     return founding.is_alone or has_asked(founding, now_ms)
 
 
 # --- a newer format -------------------------------------------------------------------------------------------------
 
 
-def _raise_by_a_majority(configuration: Configuration, introductions: Mapping[NodeId, Introduction]) -> Configuration:
+def _raise_by_a_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
     wanted = configuration.format + 1
-    able = [node for node, told in introductions.items() if told.format_highest >= wanted]
+    able = [node for node, told in peer_infos.items() if told.format_highest >= wanted]
     if 2 * len(configuration.members.intersection(able)) > len(configuration.members):
         return msgspec.structs.replace(configuration, format=wanted)
     return configuration
 
 
-def _raise_without_those_away(raise_format: Any, configuration: Configuration, introductions: Any) -> Configuration:
-    members = tuple(node for node in configuration.members if node in introductions)
+def _raise_without_those_away(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
+    members = tuple(node for node in configuration.members if node in peer_infos)
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
-    wanted = raise_format(here, introductions).format
+    wanted = raise_format(here, peer_infos).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)
 
 
@@ -257,7 +257,7 @@ MEMBERS = (
     Mutant(
         "handover_without_catch_up",
         "a leader hands over to a node that doesn't hold the whole log",
-        (instead(Handover, "may_send", _send_at_once),),
+        (instead(LeadershipTransfer, "may_send", _send_at_once),),
     ),
     Mutant(
         "proposals_while_handing_over",
@@ -272,17 +272,17 @@ MEMBERS = (
     Mutant(
         "founded_without_asking",
         "founders whose directories are new elect one another without asking who holds entries",
-        (instead(Founding, "may_elect", lambda founding, last_index, now_ms, *, is_known: True),),
+        (instead(Bootstrap, "may_elect", lambda founding, last_index, now_ms, *, is_known: True),),
     ),
     Mutant(
         "founded_without_listening",
         "a founder with a new directory that knows nobody begins a cluster before members of an earlier one can call",
-        (around(Founding, "has_asked", _found_at_once),),
+        (around(Bootstrap, "has_asked", _found_at_once),),
     ),
     Mutant(
         "refused_founder_elects",
         "a node with a new directory helps to elect a leader although others know it with another one",
-        (instead(Founding, "may_elect", _elect_all_the_same),),
+        (instead(Bootstrap, "may_elect", _elect_all_the_same),),
     ),
     Mutant(
         "format_raised_by_majority",

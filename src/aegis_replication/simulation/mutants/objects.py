@@ -66,7 +66,7 @@ def _stamp_anew(load: Any, objects: ObjectService, found: Any, pieces: Any) -> I
 
 def _count_as_data(open_objects: Any, engine: ReplicationEngine) -> Any:
     """Take objects for a sign that the cluster was founded."""
-    engine._end_founding()
+    engine._end_bootstrap()
     return open_objects(engine)
 
 

@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.contact import Contact
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.leader import Leader
-from aegis_replication._core.consensus.leader_lease import NEVER, Lease
+from aegis_replication._core.consensus.leader_lease import NEVER, LeaderLease
 from aegis_replication._core.consensus.messages import ReadIndex, ReadIndexReply
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -32,8 +32,8 @@ def _renew_at_answer(confirm_reads: Any, contact: Contact) -> None:
         contact.lease._since_ms = contact._state.now_ms
 
 
-def _release_all(settle_leased: Any, engine: ReplicationEngine, effects: Effects, now_ms: float) -> None:
-    settle_leased(engine, effects, NEVER)
+def _release_all(release_leased: Any, engine: ReplicationEngine, effects: Effects, now_ms: float) -> None:
+    release_leased(engine, effects, NEVER)
 
 
 def _count_half(confirm_reads: Any, contact: Contact) -> None:
@@ -140,7 +140,7 @@ READS = (
     Mutant(
         "lease_kept_after_handover",
         "a leader that told another to take over goes on using its lease",
-        (instead(Lease, "give_up", lambda lease: None),),
+        (instead(LeaderLease, "give_up", lambda lease: None),),
     ),
     Mutant(
         "lease_without_margin",
@@ -150,7 +150,7 @@ READS = (
     Mutant(
         "lease_not_checked_again",
         "reads by lease are answered however long the node stood still meanwhile",
-        (around(ReplicationEngine, "settle_leased", _release_all),),
+        (around(ReplicationEngine, "release_leased", _release_all),),
     ),
     Mutant(
         "follower_reads_its_own_state",

@@ -11,7 +11,7 @@ from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.freeing import Freeing
-from aegis_replication._core.sharding.node_reports import Survey
+from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
@@ -25,7 +25,7 @@ def take_applied(saved: SavedCatalog, effects: Effects) -> bool:
     return saved.catalog.revision != before.revision
 
 
-def _only_silence_hinders(survey: Survey, node: NodeId, placement: Placement, catalog: Catalog) -> str:
+def _only_silence_hinders(survey: NodeReports, node: NodeId, placement: Placement, catalog: Catalog) -> str:
     """Let a shard be placed on any node that answers."""
     return "" if node in survey.reports else f"{node} doesn't answer"
 
@@ -57,7 +57,7 @@ SHARDS = (
     Mutant(
         "placed_before_freed",
         "a shard is placed on a node again that has yet to free its earlier replica",
-        (instead(Survey, "arrival_obstacle", _only_silence_hinders),),
+        (instead(NodeReports, "arrival_obstacle", _only_silence_hinders),),
         _SHARDS,
     ),
     Mutant(

@@ -100,7 +100,7 @@ def _skip_carrying(
 
 
 def _free_only_between_flushes(free_oldest: Any, recycler: Recycler) -> bool:
-    return not recycler._wal.is_flushing_aside and free_oldest(recycler)
+    return not recycler._wal.is_flushing_in_background and free_oldest(recycler)
 
 
 def _trust_running_flush(flush_to: Any, recycler: Recycler, end: Position) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from aegis_replication._core.sharding import admission
-from aegis_replication._core.sharding.resolver import Settler
+from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.transactions import resolution
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
 from aegis_replication._core.transactions.coordinator import Coordinator
@@ -199,6 +199,6 @@ TRANSACTIONS = (
     _mutant(
         "leaders_settle_nothing",
         "what a dead client has prepared stays locked",
-        instead(Settler, "_send", lambda settler, steps, effects: None),
+        instead(Resolver, "_send", lambda settler, steps, effects: None),
     ),
 )

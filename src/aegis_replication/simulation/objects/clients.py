@@ -10,7 +10,7 @@ from aegis_replication._core.objects.methods import COUNTING, Call, Path, encode
 from aegis_replication._core.objects.requests import Changing, Open, Query, Reading, Update, Wait
 from aegis_replication._core.objects.store import ObjectId
 from aegis_replication._core.objects.values import unpack
-from aegis_replication._core.objects.version_vectors import Marks, advance
+from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.objects import COUNTER, SET, SessionView, Tally
@@ -32,7 +32,7 @@ class ObjectClient:
         self._cluster, self.node = cluster, node
         self._sessions: dict[NodeId, bytes] = {}
         self._sequences = count(1)
-        self.known: dict[ObjectId, Marks] = {}
+        self.known: dict[ObjectId, Versions] = {}
         self.refusals = 0  # by nodes that were behind
         self.results: list[Any] = []  # of the scripts that have ended
 
@@ -72,7 +72,7 @@ class ObjectClient:
         status, answer = yield Query(*id, encode_call(Call((), "value", (), {})), self.known.get(id, {}))
         return unpack(answer[0]) if self._note(id, status, answer) else None
 
-    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], marks: Marks) -> Script:
+    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], marks: Versions) -> Script:
         """Wait for a majority. Returns whether it was reached."""
         status, answer = yield Wait(*id, goal, "quorum", marks, _WAIT_MS)
         return self._note(id, status, answer) and answer[0] is None

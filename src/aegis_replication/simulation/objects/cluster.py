@@ -16,7 +16,7 @@ from aegis_replication._core.objects.requests import Changing, Reading
 from aegis_replication._core.objects.service.own_log import ReadPieces
 from aegis_replication._core.objects.service.service import ObjectService
 from aegis_replication._core.objects.store import ObjectLimits
-from aegis_replication._core.objects.version_vectors import Marks, advance, covers
+from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.log import RecoveredGroup
@@ -31,7 +31,7 @@ _CONFIG: Final = RaftConfig(election_timeout=(300_000, 600_000), heartbeat_inter
 class _WatchedService(ObjectService):
     """Calls `on_loaded` between loading and its first other job."""
 
-    on_loaded: Callable[[Marks], None]
+    on_loaded: Callable[[Versions], None]
 
     def _load(self, found: RecoveredGroup, pieces: ReadPieces) -> Work:
         """Load the objects, and have them checked."""
@@ -69,8 +69,8 @@ class ObjectCluster(Cluster):
         self._object_limits = object_limits or ObjectLimits()
         self._numbers = count(1)
         self._waiting: dict[int, Callable[[int, Any], None]] = {}
-        self.destroyed: Marks = {}  # the changes on the disks that older copies have replaced
-        self.spread: Marks = {}  # the changes that a majority has acknowledged
+        self.destroyed: Versions = {}  # the changes on the disks that older copies have replaced
+        self.spread: Versions = {}  # the changes that a majority has acknowledged
         super().__init__(nodes, config=_CONFIG, **options)
 
     def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
@@ -119,19 +119,19 @@ class ObjectCluster(Cluster):
         self.hosts[node].renew(disk, self.hosts[node].incarnation)
         self.start(node)
 
-    def check_spread(self, marks: Marks) -> None:
+    def check_spread(self, marks: Versions) -> None:
         """Check that a write of level "quorum" is on a majority of the disks, unless one of them was replaced."""
         holders = [node for node in self.hosts if covers(self.watch.durable[node], marks)]
         if 2 * len(holders) <= len(self.hosts) and not covers(self.destroyed, marks):
             raise InvariantBroken("a quorum write is on a majority", f"only {holders} have {marks}")
         advance(self.spread, marks)
 
-    def check_gathered(self, shown: Marks, spread: Marks) -> None:
+    def check_gathered(self, shown: Versions, spread: Versions) -> None:
         """Check that a read of level "quorum" shows the changes that were `spread` before it, on disks that stayed."""
         if not covers(shown, {actor: last for actor, last in spread.items() if last > self.destroyed.get(actor, 0)}):
             raise InvariantBroken("a quorum read shows quorum writes", f"it shows {shown} after {spread}")
 
-    def converge(self, within_ms: float = 10_000.0) -> Marks:
+    def converge(self, within_ms: float = 10_000.0) -> Versions:
         """Let time pass until the running nodes have the same changes, check their objects, and return the changes."""
         up = [node for node, host in self.hosts.items() if host.is_up]
 

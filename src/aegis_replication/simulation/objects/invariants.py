@@ -12,25 +12,25 @@ from aegis_replication._core.objects.records import Piece, Run, decode_change, d
 from aegis_replication._core.objects.requests import Answer
 from aegis_replication._core.objects.service.gossip import Found, Seen, decode_gossip
 from aegis_replication._core.objects.store import ObjectId
-from aegis_replication._core.objects.version_vectors import Marks, advance, covers
+from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.crdt import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
-from aegis_replication.simulation.checkers.invariants import Watch
+from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.host import Host
 from aegis_replication.storage.base import FORMAT_OBJECTS
 
 
-class ObjectWatch(Watch):
+class ObjectWatch(InvariantChecker):
     """Checks objects instead of Raft groups."""
 
     __slots__ = ("_changes", "_copies", "durable")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.durable: defaultdict[NodeId, Marks] = defaultdict(dict)  # the changes that each disk surely holds
+        self.durable: defaultdict[NodeId, Versions] = defaultdict(dict)  # the changes that each disk surely holds
         self._changes: dict[tuple[str, int], bytes] = {}  # all that were ever written, by actor and number
         self._copies: dict[NodeId, int] = {}  # that each process had merged when it was checked
 
@@ -43,7 +43,7 @@ class ObjectWatch(Watch):
     def on_turn(self, host: Host) -> None:
         """Check nothing: objects are checked with the effects, which hold their newest changes."""
 
-    def on_loaded(self, host: Host, seen: Marks) -> None:
+    def on_loaded(self, host: Host, seen: Versions) -> None:
         """Check that a process has loaded all that was flushed."""
         if not covers(seen, self.durable[host.node]):
             detail = f"{host.node} had flushed {self.durable[host.node]}, and starts with {seen}"
@@ -79,7 +79,7 @@ class ObjectWatch(Watch):
             for number, change in enumerate(run.changes, run.first):
                 if self._changes.setdefault((run.actor, number), change) != change:
                     raise InvariantBroken("each process has its own name", f"change {number} of {run.actor} twice")
-        told: Marks = {}
+        told: Versions = {}
         for target, _, message in effects.messages:
             if isinstance(message, wire.Gossip):
                 advance(told, _marks_in(decode_gossip(message.body)))
@@ -109,7 +109,7 @@ def _records_of(write: LogWrite) -> list[Run | Piece]:
     return [record for entry in write.entries if write.group == OWN_GROUP for record in decode_records(entry.payload)]
 
 
-def _marks_in(told: object) -> Marks:
+def _marks_in(told: object) -> Versions:
     """Return the changes that a record or message holds, or says that its sender has."""
     match told:
         case Run():

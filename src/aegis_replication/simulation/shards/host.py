@@ -6,8 +6,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication._core.consensus.bootstrap import Founding
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.bootstrap import Bootstrap
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
@@ -31,7 +31,7 @@ class WatchedEngine(ShardedEngine):
         self.touched: dict[GroupId, Replica] = {}
         super().__init__(**arguments)
 
-    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Founding | None) -> Replica:
+    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Bootstrap | None) -> Replica:
         """Return a new replica, whose machine reports to the checker of its group."""
         watched = replace(spec, machine=self._make_machine(self.node, group))
         replica = self.opened[group] = super()._make_replica(group, watched, founding)
@@ -80,7 +80,7 @@ class ShardedHost(Host):
         return self.engine.home.raft.is_leader
 
     @property
-    def introduction(self) -> Introduction:
+    def introduction(self) -> PeerInfo:
         """What the node says of itself in a handshake."""
         if self.is_up:
             return self.told_introduction

@@ -13,7 +13,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, RecoveredGroup
 from aegis_replication.shard.catalog import FIRST_ENTRY
 from aegis_replication.simulation.checkers.catalog import CatalogChecker
-from aegis_replication.simulation.checkers.invariants import Watch
+from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.checkers.transactions import ShardModel
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.host import ShardedHost
@@ -23,7 +23,7 @@ Step: TypeAlias = Literal["revising", "steering", "freeing", "splitting"]
 """The catalog's leader writes a change, a shard's leader a configuration, a node frees or splits a shard."""
 
 
-class ShardWatch(Watch):
+class ShardWatch(InvariantChecker):
     """The checkers of one sharded run. Each of its methods raises InvariantBroken when a promise was broken."""
 
     __slots__ = ("_freed", "_freeing", "_open", "catalog", "on_step")

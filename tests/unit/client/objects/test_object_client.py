@@ -9,7 +9,7 @@ from aegis_replication import crdt, errors
 from aegis_replication._core.objects.methods import CHANGES
 from aegis_replication._core.objects.requests import WINDOW, Wait
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.crdt import ORMap, ORSet, PNCounter, Text
 from aegis_replication.simulation.checkers.objects import COUNTER, SET
 from tests.fuzz.object_samples import CALLS
@@ -228,7 +228,7 @@ async def test_an_object_that_is_too_large_takes_only_removals(lab, db):
 @story()
 async def test_a_client_leaves_nodes_with_an_older_program_or_a_full_disk(lab, db):
     lab.downgrade("a")
-    lab.hosts["b"].queue_answer(RoomChanged(0, "its disk is full"))
+    lab.hosts["b"].queue_answer(DiskSpaceChanged(0, "its disk is full"))
     for node, error in (("a", errors.IncompatibleVersion), ("b", errors.DiskFull)):
         with pytest.raises(error):
             await db.crdt(*COUNTER, node=node).increment(timeout=0.3)
@@ -236,7 +236,7 @@ async def test_a_client_leaves_nodes_with_an_older_program_or_a_full_disk(lab, d
     await db.crdt(*COUNTER).increment()
     await asyncio.sleep(2)
     assert lab.values(COUNTER) == [0, 0, 1]
-    lab.hosts["b"].queue_answer(RoomChanged(None))
+    lab.hosts["b"].queue_answer(DiskSpaceChanged(None))
 
     assert await db.crdt(*COUNTER, node="b").value() == 1
 

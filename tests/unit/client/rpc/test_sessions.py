@@ -26,7 +26,7 @@ def test_the_floor_is_the_lowest_number_without_an_answer(random: Random, window
     waiting: set[int] = set()
 
     for _ in range(steps):
-        if session.has_room and random.random() < 0.6:
+        if session.has_capacity and random.random() < 0.6:
             waiting.add(session.take_sequence())
         elif waiting:
             answered = random.choice(sorted(waiting))
@@ -34,7 +34,7 @@ def test_the_floor_is_the_lowest_number_without_an_answer(random: Random, window
             session.on_answered(answered)
 
         assert session.floor == min(waiting, default=session.next_sequence)
-        assert session.has_room == (session.next_sequence < session.floor + window)
+        assert session.has_capacity == (session.next_sequence < session.floor + window)
 
 
 def test_a_session_is_opened_by_the_first_write_and_never_by_reads() -> None:

@@ -21,7 +21,7 @@ from aegis_replication._core.consensus.changes import (
     promote_learner,
 )
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.node.failures import ADDRESSES_MAX, Failures
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
@@ -70,8 +70,8 @@ def test_a_program_that_knows_no_users_can_neither_read_their_configuration_nor_
 
     assert msgspec.msgpack.decode(configuration.encode(), type=Configuration).format == 102
     assert decode_configuration(configuration.encode()) == configuration
-    assert "upgrade it" in stack.member_refusal("b", Introduction(format_highest=2)).reason
-    assert stack.member_refusal("b", Introduction(format_highest=2, features=wire.FEATURES)) is None
+    assert "upgrade it" in stack.member_refusal("b", PeerInfo(format_highest=2)).reason
+    assert stack.member_refusal("b", PeerInfo(format_highest=2, features=wire.FEATURES)) is None
 
 
 def test_a_token_in_the_wrong_place_is_in_no_error() -> None:

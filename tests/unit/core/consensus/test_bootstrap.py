@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
-from aegis_replication._core.consensus.bootstrap import Founding
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import ConfigurationStack, make_configuration
 from aegis_replication._core.consensus.messages import AppendEntries, RequestVote, VoteReply
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import NOTHING, EntryId, HardState, Kind, RecoveredGroup, make_entry
 
@@ -16,11 +16,11 @@ PATIENCE_MS = 1000.0
 FIRST = EntryId(1, 1)
 
 
-def founding() -> Founding:
-    return Founding(("b", "c"), PATIENCE_MS)
+def founding() -> Bootstrap:
+    return Bootstrap(("b", "c"), PATIENCE_MS)
 
 
-def founder(founding: Founding) -> Raft:
+def founder(founding: Bootstrap) -> Raft:
     return Raft(
         node="a",
         group=1,
@@ -142,7 +142,7 @@ def test_one_that_is_refused_helps_nobody_until_the_configuration_names_its_dire
     asked.note_log("c", True)
     asked.is_refused = asked.is_over = True  # even a late packet to its former self makes it no member
     raft = founder(asked)
-    raft.on_introduction("a", Introduction(incarnation=7))
+    raft.on_introduction("a", PeerInfo(incarnation=7))
     said(raft)
 
     raft.step("c", RequestVote(3, EntryId(2, 2)))
@@ -186,7 +186,7 @@ def test_an_unlisted_member_that_calls_forbids_it_too() -> None:
 # --- a founder that was told of no others ----------------------------------------------------------------------------
 
 
-def lone(asked: Founding) -> Raft:
+def lone(asked: Bootstrap) -> Raft:
     return Raft(
         node="a",
         group=1,
@@ -206,7 +206,7 @@ def pass_time(raft: Raft, *, until_ms: float, since_ms: float = 0.0) -> None:
 
 
 def test_a_lone_founder_listens_and_then_leads() -> None:
-    raft = lone(Founding((), PATIENCE_MS, is_alone=True))
+    raft = lone(Bootstrap((), PATIENCE_MS, is_alone=True))
 
     pass_time(raft, until_ms=PATIENCE_MS)
     before = raft.log.last_index
@@ -217,7 +217,7 @@ def test_a_lone_founder_listens_and_then_leads() -> None:
 
 
 def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_clusters_first_entry() -> None:
-    asked = Founding((), PATIENCE_MS, is_alone=True)
+    asked = Bootstrap((), PATIENCE_MS, is_alone=True)
     raft = lone(asked)
 
     asked.note_log("b", True)
@@ -230,7 +230,7 @@ def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_cluste
 
 
 def test_time_in_which_it_heard_nobody_since_it_was_busy_is_no_listening() -> None:
-    raft = lone(Founding((), PATIENCE_MS, is_alone=True))
+    raft = lone(Bootstrap((), PATIENCE_MS, is_alone=True))
 
     raft.tick(0.0)
     raft.tick(10 * PATIENCE_MS)

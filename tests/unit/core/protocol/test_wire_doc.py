@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
     Describe,
@@ -101,9 +101,7 @@ def test_the_dump_is_what_a_client_sends() -> None:
 
 
 def test_a_client_of_version_1_is_understood_and_served_unless_there_are_shards() -> None:
-    whole, sharded = (
-        wire.own_hello("demo", "n1", Introduction(1, is_sharded=each), Limits()) for each in (False, True)
-    )
+    whole, sharded = (wire.own_hello("demo", "n1", PeerInfo(1, is_sharded=each), Limits()) for each in (False, True))
 
     hello = take_hello(bytearray(HELLO_1))
 

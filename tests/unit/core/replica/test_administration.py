@@ -5,7 +5,7 @@ import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove
 from aegis_replication._core.consensus.messages import EntriesWanted, Loss
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
     Jointly,
@@ -57,7 +57,7 @@ def test_the_leader_lists_the_members(cluster: Engines):
 def test_a_member_that_is_refused_is_shown_with_the_reason_until_it_is_let_in(cluster: Engines):
     leader = cluster.engines[cluster.leader]
     follower = next(name for name in cluster.names if name != cluster.leader)
-    known, other = Introduction(incarnation=1), Introduction(incarnation=2)
+    known, other = PeerInfo(incarnation=1), PeerInfo(incarnation=2)
     leader.handle(PeerConnected(follower, known))
     cluster.pass_time(100)
 
@@ -255,7 +255,7 @@ def test_too_many_operators_are_told_to_come_back(cluster: Engines):
 
 def test_the_host_is_told_whom_to_speak_with_and_where(cluster: Engines):
     leader = cluster.leader
-    introduction = Introduction(5, "10.0.0.2:7481", client_address="c:1")
+    introduction = PeerInfo(5, "10.0.0.2:7481", client_address="c:1")
     cluster.tell(leader, PeerConnected("n2" if leader != "n2" else "n3", introduction))
     engine = cluster.engines[leader]
 

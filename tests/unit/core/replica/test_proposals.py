@@ -1,7 +1,7 @@
 """A replica counts what became of the commands that clients sent it."""
 
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.storage.flush_policy import FlushPolicy
 from tests.support.engines import Engines
@@ -66,7 +66,7 @@ def test_commands_that_were_turned_away_are_counted_apart() -> None:
         cluster.put(leader, b"k", b"v")
     cluster.run()
     cluster.put(leader, b"k", b"waits")
-    cluster.tell(leader, RoomChanged(0, "the disk is full"))
+    cluster.tell(leader, DiskSpaceChanged(0, "the disk is full"))
     cluster.put(leader, b"k", b"comes later")
     cluster.run()
 

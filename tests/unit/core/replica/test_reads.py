@@ -257,7 +257,7 @@ def test_replies_by_lease_leave_while_the_lease_lasts(leased: Engines) -> None:
     request, effects = get(leased, leader)
     until_ms = effects.leased[0].until_ms
 
-    leased.engines[leader].settle_leased(effects, until_ms - 0.001)
+    leased.engines[leader].release_leased(effects, until_ms - 0.001)
 
     assert [wire.decode_reply(packet[4:])[0] for _, packet in effects.replies] == [request]
     assert effects.leased == []
@@ -268,7 +268,7 @@ def test_replies_by_lease_are_withheld_when_the_clock_says_that_it_is_over(lease
     leader = leased.leader
     request, effects = get(leased, leader)
 
-    leased.engines[leader].settle_leased(effects, effects.leased[0].until_ms)
+    leased.engines[leader].release_leased(effects, effects.leased[0].until_ms)
     withheld = effects.replies == []
     leased.run()
 
@@ -281,7 +281,7 @@ def test_withheld_reads_of_a_leader_that_is_one_no_more_are_sent_elsewhere(lease
     leased.cut.add(leader)
     request, effects = get(leased, leader)
 
-    leased.engines[leader].settle_leased(effects, effects.leased[0].until_ms)
+    leased.engines[leader].release_leased(effects, effects.leased[0].until_ms)
     leased.run()
     leased.pass_time(1000)
 

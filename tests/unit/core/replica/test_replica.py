@@ -12,10 +12,10 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
     ChunkStored,
+    DiskSpaceChanged,
     PeerDisconnected,
     Received,
     Requested,
-    RoomChanged,
     Ticked,
 )
 from aegis_replication._core.replica.spec import ReplicaLimits
@@ -568,7 +568,7 @@ def test_a_follower_without_room_says_which_reads_it_can_not_answer(cluster: Eng
     leader = cluster.leader
     full, *_ = (name for name in cluster.names if name != leader)
     before = cluster.replica(full).applied
-    cluster.tell(full, RoomChanged(0, "its disk is full: make room"))
+    cluster.tell(full, DiskSpaceChanged(0, "its disk is full: make room"))
     cluster.put(leader, b"k", b"new")
     cluster.pass_time(200)
 

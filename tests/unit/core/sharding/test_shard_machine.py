@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication._core.sharding.sizing import Weighing
+from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication.state_machine.commands import Put
 
 
@@ -22,7 +22,7 @@ def test_replicas_split_alike_in_the_middle_and_an_earlier_copy_stays_whole(stra
     for number in Random(0).sample(range(6000), 6000):
         written.inner.handlers[Put](Put(b"%04d" % number, bytes(100)))
     loaded, copy, items = restored(written.freeze()), written.freeze(), list(written.inner.store.items())
-    weighing = Weighing(written.inner, strategy, 0)
+    weighing = Sizing(written.inner, strategy, 0)
     while not weighing.is_done:
         weighing.advance()
 

@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication._core.protocol.management import MoveReplica, encode_management
@@ -50,7 +50,7 @@ def test_only_home_says_who_belongs(cluster):
 
     assert cluster.raft("n1").configurations.newest > newest == engine.introduction.configuration
     assert engine.peer_refusal("n5", cluster.engines["n5"].introduction) is None
-    assert "not a member" in engine.peer_refusal("n9", Introduction(9, configuration=newest, is_sharded=True)).reason
+    assert "not a member" in engine.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
 
 
 def test_nothing_is_founded_by_an_old_catalog(cluster):

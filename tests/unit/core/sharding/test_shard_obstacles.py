@@ -4,13 +4,13 @@ from aegis_replication._core.consensus.changes import AddLearner, Remove, Replac
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication._core.protocol.management import MoveReplica, SetNodeState
-from aegis_replication._core.replica.events import RoomChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import decisions
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 
 def fill_disk(cluster, name, room_bytes=1_000_000):
-    cluster.engines[name].handle(RoomChanged(room_bytes, "the disk is full"))
+    cluster.engines[name].handle(DiskSpaceChanged(room_bytes, "the disk is full"))
     cluster.pass_time(400)
 
 

@@ -169,7 +169,7 @@ async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
 async def test_no_transaction_before_all_members_know_it(cluster, db):
     leader = cluster.replica(2)
     older = describe_commands(SessionMachine(KeyValueMachine()))
-    leader.on_introduction("n2", replace(leader.raft.introductions["n2"], commands=older))
+    leader.on_introduction("n2", replace(leader.raft.peer_infos["n2"], commands=older))
 
     with pytest.raises(InvalidCommand, match="n2 runs a program whose key-value has no command Prepare"):
         await add(db, cluster.a, cluster.c)

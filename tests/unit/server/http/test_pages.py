@@ -15,7 +15,7 @@ from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.follower import Follower
-from aegis_replication._core.consensus.peer_info import Introduction
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import Hello
 from aegis_replication._server.assembly import make_http_port
 from aegis_replication._server.http.answer import Answer, Request
@@ -33,9 +33,7 @@ from aegis_replication.transport.memory import MemoryNetwork
 def make_node() -> Node:
     """A single voter, not started."""
     return Node(
-        NodeOptions(
-            config=RaftConfig("n1"), cluster="tests", introduction=Introduction(client_address="10.0.0.1:7480")
-        ),
+        NodeOptions(config=RaftConfig("n1"), cluster="tests", introduction=PeerInfo(client_address="10.0.0.1:7480")),
         storage=MemoryStorage(Identity("tests", "n1", 1)),
         peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
         client_ports=[],

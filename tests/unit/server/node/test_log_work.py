@@ -48,7 +48,7 @@ def log_work(
         stall_ms=150.0,
         on_flushed=flushed.append,
         on_failed=failed.append,
-        on_room=lambda event: None,
+        on_capacity=lambda event: None,
     )
 
 

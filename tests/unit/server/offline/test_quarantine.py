@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication._server.offline.quarantine import set_aside
+from aegis_replication._server.offline.quarantine import quarantine
 from aegis_replication.errors import DirectoryInUse, StorageError
 from aegis_replication.log import HardState, LogWrite
 from aegis_replication.simulation.disk import ROOT, PowerCut, SimulatedDisk
@@ -27,9 +27,9 @@ def lived_in(seed: int = 0) -> SimulatedDisk:
 def test_everything_is_kept_and_the_directory_is_as_if_new() -> None:
     disk = lived_in()
 
-    looked = set_aside(PATH, "D", is_to_change=False, files=disk)
+    looked = quarantine(PATH, "D", is_to_change=False, files=disk)
     before = disk.list(PATH)
-    done = set_aside(PATH, "D", is_to_change=True, files=disk)
+    done = quarantine(PATH, "D", is_to_change=True, files=disk)
     again = DirectoryStorage.open(PATH, Identity("c", "n1", 8), files=disk, segment_bytes=16 * 1024)
 
     assert looked == done
@@ -49,7 +49,7 @@ def test_a_power_cut_in_any_call_leaves_a_directory_that_no_node_starts_on_until
         assert disk.calls == count
         disk.cut_at = disk.calls + cut
         try:
-            set_aside(PATH, "D", is_to_change=True, files=disk)
+            quarantine(PATH, "D", is_to_change=True, files=disk)
             break
         except PowerCut:
             total += 1
@@ -60,7 +60,7 @@ def test_a_power_cut_in_any_call_leaves_a_directory_that_no_node_starts_on_until
                 DirectoryStorage.open(PATH, files=disk, segment_bytes=16 * 1024).recover()
             disk.kill()
         if "identity" in names:
-            set_aside(PATH, "later", is_to_change=True, files=disk)
+            quarantine(PATH, "later", is_to_change=True, files=disk)
 
         kept = [name for name in disk.list(PATH) if name.startswith("set-aside-")]
         assert len(kept) == 1, f"cut at {cut}: {kept}"
@@ -74,9 +74,9 @@ def test_a_running_node_and_what_is_no_data_directory_are_refused() -> None:
     running = DirectoryStorage.open(PATH, files=disk, segment_bytes=16 * 1024)
 
     with pytest.raises(DirectoryInUse):
-        set_aside(PATH, "D", is_to_change=True, files=disk)
+        quarantine(PATH, "D", is_to_change=True, files=disk)
     running.close()
-    set_aside(PATH, "D", is_to_change=True, files=disk)
+    quarantine(PATH, "D", is_to_change=True, files=disk)
 
     with pytest.raises(StorageError, match="holds no identity"):
-        set_aside(PATH, "D", is_to_change=True, files=disk)
+        quarantine(PATH, "D", is_to_change=True, files=disk)

@@ -24,7 +24,7 @@ from aegis_replication._tools.demo.control import (
     runtime_directory,
     with_other_demo_nodes,
 )
-from aegis_replication._tools.demo.leader_monitor import Watch
+from aegis_replication._tools.demo.leader_monitor import LeaderMonitor
 from aegis_replication._tools.demo.progress import PlainProgress
 from aegis_replication._tools.demo.records import unicode_records
 from aegis_replication._tools.harness import processes
@@ -117,7 +117,7 @@ def answer(role: str, term: int, flushes: int = 0) -> dict[str, object]:
 
 def test_leaders_are_listed_once_a_term_with_the_silence_before_them():
     cluster, now, seen = FakeCluster(), [100.0], []
-    watch = Watch(cluster, seen.append, clock=lambda: now[0])
+    watch = LeaderMonitor(cluster, seen.append, clock=lambda: now[0])
 
     for at, answers in [
         (100.5, {"n1": answer("leader", 2), "n2": answer("follower", 2)}),
@@ -137,7 +137,7 @@ def test_leaders_are_listed_once_a_term_with_the_silence_before_them():
 def test_a_leader_that_is_gone_before_the_watch_sees_it_is_waited_for_again():
     cluster, roles = FakeCluster(), iter([answer("follower", 2), answer("leader", 3)])
     cluster.wait_leader = lambda: cluster.answers.update(n1=next(roles))
-    watch = Watch(cluster)
+    watch = LeaderMonitor(cluster)
 
     assert watch.wait_leader().term == 3
     watch.stop()  # as after a start that failed: its thread never ran
@@ -156,7 +156,7 @@ async def test_the_playground_counts_the_writes_that_its_probe_misses(monkeypatc
 
 def test_flushes_of_killed_processes_are_counted_too():
     cluster = FakeCluster()
-    watch = Watch(cluster)
+    watch = LeaderMonitor(cluster)
 
     cluster.answers = {"n1": answer("leader", 2, flushes=10), "n2": answer("follower", 2, flushes=7)}
     watch.look()

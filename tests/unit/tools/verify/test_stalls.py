@@ -8,7 +8,7 @@ import pytest
 
 from aegis_replication._tools.verify import stalls
 from aegis_replication._tools.verify.history import History, Record
-from aegis_replication._tools.verify.stalls import Moment, Stall, Watch, explain, has_majority
+from aegis_replication._tools.verify.stalls import Moment, Stall, StallMonitor, explain, has_majority
 from aegis_replication.errors import Unavailable
 
 MS = 1_000_000
@@ -86,7 +86,7 @@ async def test_a_node_counts_from_its_first_answer_until_it_is_killed_paused_or_
 
     monkeypatch.setattr(stalls, "ask_status", ask)
     node = SimpleNamespace(is_running=True, pid=7, client_address="n1")
-    watch = Watch(SimpleNamespace(nodes={"n1": node}, url_of=lambda node: node.client_address))  # type: ignore[arg-type]
+    watch = StallMonitor(SimpleNamespace(nodes={"n1": node}, url_of=lambda node: node.client_address))  # type: ignore[arg-type]
 
     async def is_there() -> bool:
         """After all questions to nodes are over."""

@@ -15,7 +15,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.records import BYTES_PER_COST, Piece, Run, Work
 from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.store import ObjectStore
-from aegis_replication._core.objects.version_vectors import Marks, Number, advance, covers
+from aegis_replication._core.objects.version_vectors import Number, Versions, advance, covers
 from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
 
 ROUND_MS: Final = 1000.0
@@ -29,7 +29,7 @@ _UNREADABLE_PAUSE_MS: Final = 10 * ROUND_MS
 class Seen(msgspec.Struct, array_like=True, tag=3):
     """The changes that are on the sender's disk."""
 
-    seen: Marks
+    seen: Versions
     question: Number = 0  # unless 0: the receiver is to answer with its own Seen
     answer: Number = 0  # the question that this one answers
 
@@ -38,7 +38,7 @@ class Wanted(msgspec.Struct, array_like=True, tag=4):
     """Asks for changes beyond `seen`, or for a further piece of the copy that this fetch has begun."""
 
     fetch: Number
-    seen: Marks
+    seen: Versions
     position: Number
 
 
@@ -68,7 +68,7 @@ class Peer(msgspec.Struct):
     """A node's knowledge of one peer."""
 
     heard_ms: float
-    seen: Marks = {}  # as far as it has said
+    seen: Versions = {}  # as far as it has said
     answer: Seen = msgspec.field(default_factory=lambda: Seen({}))  # to the latest question that it has answered
     copy: _Copy | None = None
     compared_ms: float = -inf  # when the changes that it lacks were last weighed against a copy
@@ -134,7 +134,7 @@ class Gossip:
         self.question += 1
         self._log.send(connected, Seen(self._store.seen, self.question))
 
-    def advance(self, connected: list[NodeId], now_ms: float, *, has_room: bool) -> None:
+    def advance(self, connected: list[NodeId], now_ms: float, *, has_capacity: bool) -> None:
         """Send what is due to the `connected` peers. Without room on the disk, nothing is fetched."""
         new = [node for node in connected if node not in self.peers]
         self.peers.update({node: Peer(now_ms) for node in new})
@@ -150,7 +150,7 @@ class Gossip:
                 self.peers[node].heard_ms = now_ms
         elif is_round or new:
             self._log.send(connected if is_round else new, Seen(self._store.seen))
-        self._go_on_fetching(connected if has_room else [], now_ms)
+        self._go_on_fetching(connected if has_capacity else [], now_ms)
         self.has_news = False
 
     def _forget(self, connected: list[NodeId], now_ms: float) -> None:
@@ -183,7 +183,7 @@ class Gossip:
 
     # --- messages ---
 
-    def on_message(self, source: NodeId, body: bytes, now_ms: float, *, has_room: bool) -> Work:
+    def on_message(self, source: NodeId, body: bytes, now_ms: float, *, has_capacity: bool) -> Work:
         """Take a peer's message. Without room on the disk, changes are left for later."""
         peer = self.peers.get(source) or self.peers.setdefault(source, Peer(now_ms))
         peer.heard_ms = now_ms
@@ -197,9 +197,9 @@ class Gossip:
         elif isinstance(message, Wanted):
             self._log.send([source], self._find(peer, message))
             yield self._store.limits.message_bytes // BYTES_PER_COST
-        elif isinstance(message, Found) and has_room:
+        elif isinstance(message, Found) and has_capacity:
             yield from self._on_found(source, peer, message)
-        elif has_room:
+        elif has_capacity:
             yield from self._learn(source, peer, message)
             advance(peer.seen, {message.actor: message.last})  # so a gap is fetched
         self.has_news = True
@@ -236,7 +236,7 @@ class Gossip:
                 left_bytes -= sum(map(len, run.changes))
         return Found(wanted.fetch, runs)
 
-    def _prefers_copy(self, peer: Peer, known: Marks, lacked: Marks) -> bool:
+    def _prefers_copy(self, peer: Peer, known: Versions, lacked: Versions) -> bool:
         """Return whether a copy is smaller than the changes from `lacked` on. Seldom looks at all objects."""
         store = self._store
         count = sum(store.seen[actor] - first + 1 for actor, first in lacked.items())

@@ -109,7 +109,7 @@ class OwnLog:
         self.sent_bytes += len(peers) * (wire.LENGTH.size + 1 + len(packet.body))
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether more may be written, answered and sent before the next flush has ended."""
         return self._held_bytes < self._store.limits.unflushed_bytes
 

@@ -96,7 +96,7 @@ class ObjectService:
                     why = f"too many requests about objects wait at node {home.node}: send fewer at a time"
                     effects.replies.append(reply_with((event.connection, event.number), wire.OVERLOADED, why))
             case Received(source, _, wire.Gossip(body)):
-                self._queue(self.gossip.on_message(source, body, home.now_ms, has_room=not home.full), body)
+                self._queue(self.gossip.on_message(source, body, home.now_ms, has_capacity=not home.full), body)
             case Persisted():
                 self.log.on_persisted(event.number)
             case SnapshotSaved():
@@ -119,7 +119,7 @@ class ObjectService:
     @property
     def has_more(self) -> bool:
         """Whether there is work for another turn at once, although no event comes."""
-        return self._is_stirred or (bool(self._jobs) and self.log.has_room)
+        return self._is_stirred or (bool(self._jobs) and self.log.has_capacity)
 
     @property
     def deadline_ms(self) -> float:
@@ -129,7 +129,7 @@ class ObjectService:
     @property
     def _may_speak(self) -> bool:
         """Whether the store is in a state to tell of, and the disk keeps up."""
-        return self.store.is_whole and not self.is_loading and self.log.has_room
+        return self.store.is_whole and not self.is_loading and self.log.has_capacity
 
     def collect(self, effects: Effects) -> None:
         """Do what can be done now, and add to `effects` what the host is to do."""
@@ -139,11 +139,11 @@ class ObjectService:
         self._is_stirred = False
         connected = self._connected()
         self._clients.transfers.forget_idle(home.now_ms)
-        if self.log.has_room and not self._has_used_turn:
+        if self.log.has_capacity and not self._has_used_turn:
             self._work()
         if self._may_speak:
             has_news = self.gossip.has_news
-            self.gossip.advance(connected, home.now_ms, has_room=not home.full)
+            self.gossip.advance(connected, home.now_ms, has_capacity=not home.full)
             self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_news=has_news)
         self.log.write(effects)
         for durable in self.log.release():
@@ -155,7 +155,7 @@ class ObjectService:
 
     def _connected(self) -> list[NodeId]:
         """Return the connected peers whose program knows objects."""
-        told = self._home.raft.introductions
+        told = self._home.raft.peer_infos
         return [node for node in told if told[node].features & wire.SERVES_OBJECTS and node != self._home.node]
 
     def _work(self) -> None:

@@ -11,7 +11,7 @@ from aegis_replication._core.objects.requests import WAIT_MS_MAX, Answer, Wait
 from aegis_replication._core.objects.service.gossip import Gossip
 from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.store import ObjectId, ObjectStore
-from aegis_replication._core.objects.version_vectors import Marks, covers
+from aegis_replication._core.objects.version_vectors import Versions, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, reply_with
 
@@ -26,7 +26,7 @@ class _Waiter(msgspec.Struct):
     request: Wait
     until_ms: float
     question: int  # the first one that is asked after the request came
-    answers: dict[NodeId, Marks] = {}  # each peer's first answer since then
+    answers: dict[NodeId, Versions] = {}  # each peer's first answer since then
 
 
 def _weight_of(request: Wait) -> int:
