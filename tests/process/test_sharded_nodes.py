@@ -11,7 +11,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.assembly import make_node
-from aegis_replication._server.node.metrics import node_figures
+from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.observability.metrics import METRICS
 from aegis_replication._server.observability.rows import own_summary
 from aegis_replication.events import LeaderChanged, SnapshotMade
@@ -127,7 +127,7 @@ async def test_pages_and_metrics_name_the_shards_that_lack_the_copy_of_a_stopped
 
         leader = await until(leader_that_has_noticed)
         page = own_summary(leader.status(), leader.shard_overview())
-        figures = {(each.name, *each.labels): each.value for each in node_figures(leader)}
+        figures = {(each.name, *each.labels): each.value for each in node_metrics(leader)}
 
     assert "shards with fewer than 3 copies: 2, 3" in page["troubles"]
     assert {"moving", "remaining_s"} <= page["shards"].keys()

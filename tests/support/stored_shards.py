@@ -19,7 +19,7 @@ KEYS = {b"key %d" % number: b"value %d" % number for number in range(60)}
 @pytest.fixture(autouse=True)
 def _quick_disks(monkeypatch):
     """Keep segments small, and flush inline however long that takes: a helper process lives in real time."""
-    monkeypatch.setattr(flush, "can_flush_aside", lambda: False)
+    monkeypatch.setattr(flush, "can_flush_in_background", lambda: False)
     for function in (DirectoryStorage.open, restoring.restore):
         monkeypatch.setitem(function.__kwdefaults__, "segment_bytes", 256 * 1024)
 

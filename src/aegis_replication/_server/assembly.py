@@ -20,9 +20,9 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
-from aegis_replication._server.node.metrics import node_figures
-from aegis_replication._server.node.startup import founding_settings
-from aegis_replication._server.observability.metrics import Figure
+from aegis_replication._server.node.metrics import node_metrics
+from aegis_replication._server.node.startup import bootstrap_settings
+from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.remembered import stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
@@ -80,7 +80,7 @@ async def make_node(config: NodeConfig) -> Node:
     limits = config.wire_limits()
     value_limits = KeyValueLimits(value_bytes=limits.value_bytes)
     machine = SessionMachine(KeyValueMachine(value_limits))
-    introduction = make_introduction(
+    introduction = make_peer_info(
         raft, storage, machine, shards, client_address=config.advertise, peer_address=config.peer_advertise
     )
     own = wire.own_hello(config.cluster.name, config.node_id, introduction, limits)
@@ -230,15 +230,15 @@ def make_http_port(
         from aegis_replication._server.http.metrics import Source, metrics_page
         from aegis_replication._server.http.pages import pages
         from aegis_replication._server.http.port import HttpPort
-        from aegis_replication._server.http.port_metrics import client_figures, http_figures, peer_figures, tls_figures
+        from aegis_replication._server.http.port_metrics import client_metrics, http_metrics, peer_metrics, tls_metrics
     made = HttpPort(node.id, listen=listen, setting=setting, credentials=credentials)
-    sources: list[Source] = [partial(node_figures, node), partial(http_figures, made)]
+    sources: list[Source] = [partial(node_metrics, node), partial(http_metrics, made)]
     if isinstance(node.peer_transport, TcpPeerTransport):
-        sources.append(partial(peer_figures, node.peer_transport))
-    sources.extend([partial(client_figures, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
+        sources.append(partial(peer_metrics, node.peer_transport))
+    sources.extend([partial(client_metrics, port) for port in node.client_ports if isinstance(port, TcpClientPort)])
     made.guard = lambda: node.guard if node.has_started else None
     if credentials:
-        sources.append(partial(tls_figures, credentials))
+        sources.append(partial(tls_metrics, credentials))
     made.pages = pages(node, metrics_page(sources))
     return made
 
@@ -254,7 +254,7 @@ async def _answering_probes(config: NodeConfig, why: str, credentials: Credentia
         from aegis_replication._server.http.pages import waiting_pages
         from aegis_replication._server.http.port import HttpPort
     port = HttpPort(config.node_id, listen=config.node.http, setting="node.http", credentials=credentials)
-    port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [Figure("aegis_node_ready", 0)]]))
+    port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
     await port.start()
     try:
         yield
@@ -298,7 +298,7 @@ def open_storage(
     return storage
 
 
-def make_introduction(
+def make_peer_info(
     raft: RaftConfig,
     storage: Storage,
     machine: Machine,
@@ -308,7 +308,7 @@ def make_introduction(
     peer_address: str,
 ) -> PeerInfo:
     """Return what a node says of itself when it starts, on this storage and with this machine."""
-    founding = founding_settings(shards, storage.identity)
+    founding = bootstrap_settings(shards, storage.identity)
     return PeerInfo(
         incarnation=storage.identity.incarnation,
         client_address=client_address,

@@ -21,7 +21,7 @@ from aegis_replication._server.assembly import (
     MachineLike,
     StorageLike,
     make_http_port,
-    make_introduction,
+    make_peer_info,
     open_storage,
     port_makers,
     serve_health,
@@ -274,7 +274,7 @@ class EmbeddedNode:
         """Return the node for one start. `port` is that for clients of other programs."""
         raft = self.raft
         client_address, peer_address = self._advertised(0 if port is None else port.number)
-        introduction = make_introduction(
+        introduction = make_peer_info(
             raft, storage, machine, self._shards, client_address=client_address, peer_address=peer_address
         )
         own = wire.own_hello(self.cluster, self.id, introduction, wire.Limits())

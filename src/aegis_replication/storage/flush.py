@@ -35,11 +35,11 @@ _PAUSE_SECONDS_MAX: Final = 3600.0
 _PYTHON = re.compile(r"(python|pypy|graalpy)[0-9.]*[a-z]?", re.IGNORECASE)
 
 
-class HelperTrouble(Exception):
+class FlushHelperError(Exception):
     """The helper can't start, has ended, or gave a wrong answer. That says nothing about the disk."""
 
 
-def can_flush_aside() -> bool:
+def can_flush_in_background() -> bool:
     """Can this system pass file descriptors between processes?"""
     return hasattr(socket, "send_fds") and sys.platform != "win32"
 
@@ -103,20 +103,20 @@ class HelperProcess:
         return self._channel.fileno()
 
     def request(self, descriptors: Sequence[int]) -> int:
-        """Have files flushed, and return the request's number. Raises HelperTrouble if the helper has ended."""
+        """Have files flushed, and return the request's number. Raises FlushHelperError if the helper has ended."""
         assert 0 < len(descriptors) <= flush_helper.DESCRIPTORS_MAX, f"{len(descriptors)} descriptors in one request"
         self._number += 1
         try:
             socket.send_fds(self._channel, [flush_helper.REQUEST.pack(self._number)], descriptors)
         except OSError as error:
-            raise HelperTrouble(f"can't be asked ({error})") from error
+            raise FlushHelperError(f"can't be asked ({error})") from error
         self._waiting.append(self._number)
         return self._number
 
     def finished(self) -> list[tuple[int, int]]:
         """Return (request number, errno or 0) for each flush that has ended since the last call.
 
-        Raises HelperTrouble if the helper has ended and all its answers were read, or if it gave a wrong answer.
+        Raises FlushHelperError if the helper has ended and all its answers were read, or if it gave a wrong answer.
         """
         while True:
             try:
@@ -126,7 +126,7 @@ class HelperProcess:
             except OSError:
                 data = b""
             if not data and len(self._received) < flush_helper.ANSWER.size:
-                raise HelperTrouble("has ended")
+                raise FlushHelperError("has ended")
             if not data:
                 break
             self._received += data
@@ -135,7 +135,7 @@ class HelperProcess:
         answers = list(flush_helper.ANSWER.iter_unpack(self._received[:whole]))
         self._received = self._received[whole:]
         if [number for number, _ in answers] != self._waiting[: len(answers)]:
-            raise HelperTrouble("answered what it was not asked")
+            raise FlushHelperError("answered what it was not asked")
         del self._waiting[: len(answers)]
         if answers and not self.has_answered:
             self.has_answered = True
@@ -178,7 +178,7 @@ class Flusher:
         self._storage, self._loop = storage, loop
         self._policy = storage.flushes
         self._policy.stall_ms = stall_ms
-        self._policy.can_change = self._policy.can_change and can_flush_aside()
+        self._policy.can_change = self._policy.can_change and can_flush_in_background()
         self._helper: HelperProcess | None = None
         # The timer for a new helper's first answer.
         self._first_answer: asyncio.TimerHandle | None = None
@@ -224,7 +224,7 @@ class Flusher:
             try:
                 self._helper.request(descriptors)
                 return
-            except HelperTrouble as trouble:
+            except FlushHelperError as trouble:
                 self._give_up_helper(str(trouble))
         self._loop.call_soon(self._flush_here)
 
@@ -276,7 +276,7 @@ class Flusher:
         assert self._helper is not None, "there is no helper"
         try:
             answers = self._helper.finished()
-        except HelperTrouble as trouble:
+        except FlushHelperError as trouble:
             self._give_up_helper(str(trouble))
             self._flush_here()
             return

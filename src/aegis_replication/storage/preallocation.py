@@ -17,7 +17,7 @@ RECORD_OVERHEAD_BYTES: Final = HEADER_BYTES + ALIGNMENT
 _VALUE_BYTES: Final = 512  # the most that a record of the log itself takes, beside a configuration in it
 
 
-class Room:
+class Preallocation:
     """The prepared segments behind the current one, and the reserve.
 
     The reserve is a file that becomes a segment when a full disk has no other room. It serves votes, and writes that

@@ -45,7 +45,7 @@ from aegis_replication.storage.records import (
     segment_of,
     show_position,
 )
-from aegis_replication.storage.repair import Damage, Mended, mend_header, mend_padding
+from aegis_replication.storage.repair import Damage, RepairedRecord, repair_header, repair_padding
 from aegis_replication.storage.segments import RECORDS_START
 
 Load: TypeAlias = Callable[[int], bytes]
@@ -110,7 +110,7 @@ class Chain:
                     rescued = self._rescue(segment, data, offset, later)
                     if rescued is None:
                         self.end = position_of(segment, offset)
-                        self.leftovers = self._headers_behind(segment, data, offset, later)
+                        self.leftovers = self._headers_after(segment, data, offset, later)
                         return
                     record = rescued
                     header = record.header
@@ -123,7 +123,7 @@ class Chain:
             self._path_of(segment + 1), 0, f"the segment in which the log goes on after {segment}", "no such file"
         )
 
-    def _headers_behind(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> list[Header]:
+    def _headers_after(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> list[Header]:
         """Return the headers at and after `offset`, and in the segments `later`, that stand where they were written."""
         found = later_headers(self._seed, segment, data, offset)
         for behind in later:
@@ -141,13 +141,13 @@ class Chain:
             return None
         header, fault = read_header(self._seed, segment, data, offset), self.fault
         if header is not None and follows(header, self.previous):
-            record = mend_padding(header, data[offset : header.end])
+            record = repair_padding(header, data[offset : header.end])
         else:
             following, end = self._next_header(segment, data, offset, later)
             raw, position = data[offset:end], position_of(segment, offset)
             if following is None:
                 return None
-            mended = mend_header(self._seed, position, raw, self.previous, self._flushed, following)
+            mended = repair_header(self._seed, position, raw, self.previous, self._flushed, following)
             if mended is None:
                 return None
             record = mended
@@ -167,7 +167,7 @@ class Chain:
         """Does a later record prove that the bytes at `offset` were flushed? If not, they are an unfinished write."""
         position = position_of(segment, offset)
         if position >= self._flushed_at_last:
-            headers = self._headers_behind(segment, data, offset, later)
+            headers = self._headers_after(segment, data, offset, later)
             if proof_of_flush(position, headers) is None:
                 return False
             self._flushed_at_last = max(header.flushed_before for header in headers)
@@ -201,7 +201,7 @@ class Chain:
         return header
 
 
-def _kind_of(record: Mended) -> int | None:
+def _kind_of(record: RepairedRecord) -> int | None:
     """Return the kind of an entry whose head is right; None for other records."""
     is_frame = record.header.type == RecordType.FRAME
     return read_frame_header(record.data, HEADER_BYTES).kind if is_frame else None

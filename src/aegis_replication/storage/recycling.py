@@ -98,7 +98,7 @@ class Recycler:
             return True
         if not wal.room.full:
             return wal.segments.drop_free(_FREE_KEPT) or has_prepared
-        wal.regain_room()
+        wal.regain_space()
         return True
 
     def _catch_up(self, start: Position, end: Position) -> None:

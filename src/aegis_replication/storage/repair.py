@@ -43,7 +43,7 @@ class Damage(NamedTuple):
     data: bytes | None  # the bytes to write at `offset`; None if they are there already or aren't known for certain
 
 
-class Mended(NamedTuple):
+class RepairedRecord(NamedTuple):
     """A record as it must have been."""
 
     header: Header
@@ -52,7 +52,7 @@ class Mended(NamedTuple):
     is_sure: bool = True  # False: the guess tells which entry it is, and must not be written to the disk
 
 
-def write_mended(files: Files, damage: Sequence[Damage]) -> list[str]:
+def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
     """Write damaged records anew in their places, durably, where they are known. Returns a line for people on each."""
     notes = []
     for each in damage:
@@ -67,16 +67,16 @@ def write_mended(files: Files, damage: Sequence[Damage]) -> list[str]:
     return notes
 
 
-def mend_padding(header: Header, raw: bytes) -> Mended:
+def repair_padding(header: Header, raw: bytes) -> RepairedRecord:
     """Return a record whose header is right. It is whole if only the zeros behind its body were wrong."""
     body = raw[HEADER_BYTES : HEADER_BYTES + header.body_bytes]
     is_whole = _is_right(header, body)
-    return Mended(header, join_record(raw[:HEADER_BYTES], body) if is_whole else raw, is_whole)
+    return RepairedRecord(header, join_record(raw[:HEADER_BYTES], body) if is_whole else raw, is_whole)
 
 
-def mend_header(
+def repair_header(
     seed: int, position: Position, raw: bytes, previous: int | None, flushed: Position, after: Header
-) -> Mended | None:
+) -> RepairedRecord | None:
     """Return a record whose header is wrong, or the part of an entry that the header covers. None if it can't be known.
 
     `raw` are the bytes from its place to the record `after` it. `previous` and `flushed` are the checksum and the
@@ -108,7 +108,7 @@ def mend_header(
     # A single turned bit is corrected. Two or three can't be mistaken for one, since fewer than five turned bits always
     # change a checksum over so few bytes. Any other changed byte may fit by chance, so it only tells which entry this
     # is. If that is wrong, no other member has such an entry, and this one is never repaired.
-    fitting: Mended | None = None
+    fitting: RepairedRecord | None = None
     for changed, rest, is_bit in _with_one_byte_changed(seed, fields, body, after.previous):
         header = _matching_header(seed, changed, rest, len(raw), after.previous)
         if header is not None and _is_right(header, bytes(rest[: header.body_bytes])):
@@ -157,10 +157,10 @@ def _matching_header(
     return Header(segment, offset, type_, flags, flushed_before, body_bytes, previous, body_checksum, checksum)
 
 
-def _mended(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> Mended:
+def _mended(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> RepairedRecord:
     """Join a record from guessed fields and its body."""
     head = fields + header.checksum.to_bytes(4, "little")
-    return Mended(header, join_record(head, bytes(body[: header.body_bytes])), is_whole)
+    return RepairedRecord(header, join_record(head, bytes(body[: header.body_bytes])), is_whole)
 
 
 def _is_right(header: Header, body: bytes) -> bool:

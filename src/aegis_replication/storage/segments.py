@@ -197,7 +197,7 @@ class SegmentFiles:
                 head = data[:_HEADER_BYTES]
                 owner, id_, header_size = read_segment_header(path, head)
             except CorruptRecord as error:
-                self._mend_header(segment, data, error, any_size=read_only)
+                self._repair_header(segment, data, error, any_size=read_only)
                 return data
             if (owner.cluster, owner.node, owner.incarnation) != (
                 self.identity.cluster,
@@ -229,7 +229,7 @@ class SegmentFiles:
                     raise CorruptRecord(path, offset, "bytes that can be read", str(error)) from error
             raise
 
-    def _mend_header(self, segment: int, data: bytes, error: CorruptRecord, *, any_size: bool) -> None:
+    def _repair_header(self, segment: int, data: bytes, error: CorruptRecord, *, any_size: bool) -> None:
         """Note the right header in `damage` if the first record proves whose segment it is; else raise `error`."""
         first = read_header(checksum_seed(self.identity.log_incarnation), segment, data, RECORDS_START)
         if first is None or (len(data) != self.segment_bytes and not any_size):

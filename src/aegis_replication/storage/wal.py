@@ -14,7 +14,7 @@ from aegis_replication.storage.base import Identity
 from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import LiveRecords
-from aegis_replication.storage.preallocation import Room
+from aegis_replication.storage.preallocation import Preallocation
 from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
@@ -80,7 +80,7 @@ class Wal:
         # Ids of the written segments, from the oldest needed one to `current`. The recycler removes the oldest.
         self.segment_ids: deque[int] = deque()
         # The prepared segments behind `current`, and whether the disk has room for more.
-        self.room = Room(self.segments)
+        self.room = Preallocation(self.segments)
         self.current: Segment
         # Where the next record goes in the current segment, and the offset that records must not pass.
         self._offset = self._limit = RECORDS_START
@@ -321,7 +321,7 @@ class Wal:
         while self._to_close and not self._is_flushing_aside:
             self.segments.close(self._to_close.pop())
 
-    def regain_room(self) -> None:
+    def regain_space(self) -> None:
         """Write what waits for room on a full disk, then make the reserve and the next segment if they are missing.
 
         Raises DiskFull if there is no room for one of these. Otherwise the disk no longer counts as full.

@@ -14,7 +14,7 @@ from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.records import NO_PLACE, BaseBody, checksum_seed, offset_of, segment_of
 from aegis_replication.storage.recovery import Chain, RecoveredRecords, replay
-from aegis_replication.storage.repair import write_mended
+from aegis_replication.storage.repair import write_repaired
 from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
 from aegis_replication.storage.wal import Wal
 
@@ -63,7 +63,7 @@ def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[Group
     It is written to the log now.
     """
     with wal.using_disk("cut off the unfinished last write"):
-        notes = write_mended(files, [*wal.segments.damage.values(), *found.chain.damage])
+        notes = write_repaired(files, [*wal.segments.damage.values(), *found.chain.damage])
         cut_unfinished_write(files, wal.segments, found.chain)
         wal.append_behind(found.chain, found.segments)
     groups = {group: _enter_group(wal.live, group, records) for group, records in sorted(found.groups.items())}

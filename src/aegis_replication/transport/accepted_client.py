@@ -383,7 +383,7 @@ class AcceptedClient(WatchedProtocol):
             room -= len(packet)
         return b"".join(sent)
 
-    def send_sign_of_life(self) -> None:
+    def send_keepalive(self) -> None:
         """Send a reply to no request, unless the client takes none."""
         if not self._is_write_paused:
             self.transport.write(encode_reply(0, OK, _NIL))

@@ -13,7 +13,7 @@ from aegis_replication._core.protocol.wire import LENGTH, REPLY_HEAD, Request
 
 LARGE_BYTES: Final = 64 * 1024  # a request above this waits for its turn
 TURN_BYTES: Final = 2 * 1024 * 1024  # after so many bytes of large requests the node takes a turn before more is read
-SIGN_OF_LIFE_SECONDS: Final = 0.4  # between signs of life for clients whose large requests take their time
+KEEPALIVE_SECONDS: Final = 0.4  # between signs of life for clients whose large requests take their time
 
 
 class Reader(Protocol):
@@ -22,7 +22,7 @@ class Reader(Protocol):
     def pause_or_resume(self) -> None:
         """Stop reading or go on, as `ClientShare.must_wait` says now."""
 
-    def send_sign_of_life(self) -> None:
+    def send_keepalive(self) -> None:
         """Show the client that this node is there, although it has no reply yet."""
 
 
@@ -97,23 +97,23 @@ class LargeRequests:
         for share in self.arriving:
             share.connection.pause_or_resume()
 
-    def send_signs_to(self, share: "ClientShare") -> None:
+    def send_keepalives_to(self, share: "ClientShare") -> None:
         """Send a client signs of life until its large requests are answered.
 
         Without them it would take this node for lost, look for another leader, and send everything again.
         """
         self.awaiting.add(share)
         if self._signs_timer is None:
-            self._signs_timer = asyncio.get_running_loop().call_later(SIGN_OF_LIFE_SECONDS, self.send_signs_of_life)
+            self._signs_timer = asyncio.get_running_loop().call_later(KEEPALIVE_SECONDS, self.send_keepalives)
 
-    def send_signs_of_life(self) -> None:
+    def send_keepalives(self) -> None:
         """Send the signs of life that are due."""
         self._signs_timer = None
         awaiting, self.awaiting = self.awaiting, set()
         for share in awaiting:
             if share.has_any:
-                share.connection.send_sign_of_life()
-                self.send_signs_to(share)
+                share.connection.send_keepalive()
+                self.send_keepalives_to(share)
 
     def stop(self) -> None:
         """Send no more signs of life."""
@@ -163,7 +163,7 @@ class ClientShare:
                 self.is_waiting = True
         self.connection.pause_or_resume()
         if self.has_any:
-            everyone.send_signs_to(self)
+            everyone.send_keepalives_to(self)
 
     def on_turn(self, size: int) -> None:
         """Read the next large request, of `size` bytes."""

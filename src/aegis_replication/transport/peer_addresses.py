@@ -1,7 +1,7 @@
 """The two addresses at which a peer may be found: the cluster's, and that of this start's settings."""
 
 
-class Whereabouts:
+class PeerAddresses:
     """One peer's addresses, dialed in turn until the peer answers at one of them. Either may be out of date."""
 
     __slots__ = ("_by_cluster", "_by_settings", "now")

@@ -20,7 +20,7 @@ from aegis_replication.transport.dialed_peer import CONNECT_SECONDS, DialedPeer
 from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
 from aegis_replication.transport.kinds import TransportKind, is_grpc
-from aegis_replication.transport.peer_addresses import Whereabouts
+from aegis_replication.transport.peer_addresses import PeerAddresses
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import socket_error, wait_for_event
 from aegis_replication.transport.tls import Credentials
@@ -118,7 +118,7 @@ class PeerLink:
         """`address` is where the cluster says that `peer` is, `given` where the settings of this start say so."""
         self.own = msgspec.structs.replace(own, target=peer)
         self.peer = peer
-        self.where = Whereabouts(address, given)
+        self.where = PeerAddresses(address, given)
         self.report = report
         self.counts = LinkCounts()
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer

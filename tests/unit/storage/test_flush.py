@@ -20,10 +20,16 @@ from aegis_replication.storage import flush, flush_helper
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.files import RealFiles
-from aegis_replication.storage.flush import Flusher, HelperProcess, HelperTrouble, can_flush_aside, find_python
+from aegis_replication.storage.flush import (
+    Flusher,
+    FlushHelperError,
+    HelperProcess,
+    can_flush_in_background,
+    find_python,
+)
 from aegis_replication.storage.flush_policy import FlushPolicy
 
-aside_only = pytest.mark.skipif(not can_flush_aside(), reason="descriptors can't be passed here")
+aside_only = pytest.mark.skipif(not can_flush_in_background(), reason="descriptors can't be passed here")
 
 
 # --- the policy -----------------------------------------------------------------------------------------------------
@@ -186,10 +192,10 @@ def test_a_helper_keeps_no_descriptor(helper: HelperProcess, tmp_path: Path) -> 
 def test_a_helper_that_dies_under_a_flush_is_in_trouble(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         os.kill(helper.pid, signal.SIGKILL)
-        with contextlib.suppress(HelperTrouble):  # it may be dead already
+        with contextlib.suppress(FlushHelperError):  # it may be dead already
             helper.request([file.fileno()])
         wait_readable(helper)
-        with pytest.raises(HelperTrouble, match="has ended"):
+        with pytest.raises(FlushHelperError, match="has ended"):
             take_until_it_fails(helper)
 
 
@@ -202,7 +208,7 @@ def test_what_a_helper_answered_before_it_died_counts(helper: HelperProcess, tmp
         helper._process.wait()
 
     assert helper.finished() == [(number, 0)]
-    with pytest.raises(HelperTrouble, match="has ended"):
+    with pytest.raises(FlushHelperError, match="has ended"):
         helper.finished()
 
 

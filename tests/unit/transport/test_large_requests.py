@@ -92,7 +92,7 @@ async def test_a_client_whose_request_waits_gets_signs_of_life(sandbox: Any, unt
     put(client, encode_request(COMMAND, 1, 1, LARGE))
     await until(lambda: numbers(sandbox) == [1])
 
-    port.large.send_signs_of_life()
+    port.large.send_keepalives()
 
     _, _, number, status = REPLY_HEAD.unpack(await client.read(REPLY_HEAD.size))
     assert (number, status) == (0, OK)

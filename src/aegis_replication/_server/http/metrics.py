@@ -19,19 +19,19 @@ from prometheus_client.registry import Collector
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._server.http.answer import Answer, Page, Request
-from aegis_replication._server.observability.metrics import METRICS, Figure, Metric
+from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
 
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
-Source: TypeAlias = Callable[[], Iterable[Figure]]
+Source: TypeAlias = Callable[[], Iterable[MetricSample]]
 """A function that gives figures as they are now."""
 
 
 def metrics_page(sources: Sequence[Source]) -> Page:
     """Return the page of all figures that `sources` give, and of what the system says of the process."""
     registry = CollectorRegistry()
-    registry.register(_Figures(sources))
+    registry.register(_Collector(sources))
     ProcessCollector(registry=registry)
 
     def page(request: Request) -> Answer:
@@ -43,7 +43,7 @@ def metrics_page(sources: Sequence[Source]) -> Page:
     return page
 
 
-class _Figures(Collector):
+class _Collector(Collector):
     """Gives Prometheus the figures in the order of METRICS. Nothing is kept between two requests."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
@@ -51,7 +51,7 @@ class _Figures(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Ask all sources, and yield a family for each metric that they know."""
-        found: dict[str, list[Figure]] = {}
+        found: dict[str, list[MetricSample]] = {}
         for source in self._sources:
             for figure in source():
                 found.setdefault(figure.name, []).append(figure)
@@ -62,7 +62,7 @@ class _Figures(Collector):
         assert not found, f"figures of no metric: {', '.join(found)}"
 
 
-def _family(metric: Metric, figures: Iterable[Figure]) -> Family:
+def _family(metric: Metric, figures: Iterable[MetricSample]) -> Family:
     """Return the figures of one metric as Prometheus's library takes them."""
     name, about, labels, unit = metric.name, metric.about, metric.labels, metric.unit
     if metric.kind == "histogram":

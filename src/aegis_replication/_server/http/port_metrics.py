@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from aegis_replication._server.http.port import HttpPort
-from aegis_replication._server.observability.metrics import Figure
+from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
@@ -11,48 +11,52 @@ from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import is_encrypted
 
 
-def peer_figures(peers: TcpPeerTransport) -> Iterator[Figure]:
+def peer_metrics(peers: TcpPeerTransport) -> Iterator[MetricSample]:
     """Yield figures of packets to the other nodes, and of their connections that were refused or ended."""
     seen = peers.statistics()
     for peer, queued_bytes in seen.queued_bytes.items():
-        yield Figure("aegis_peer_queued_bytes", queued_bytes, (peer,))
-        yield Figure("aegis_peer_round_trip_seconds", seen.round_trips[peer], (peer,))
-        yield Figure("aegis_peer_packets_sent_total", seen.sent[peer], (peer,))
+        yield MetricSample("aegis_peer_queued_bytes", queued_bytes, (peer,))
+        yield MetricSample("aegis_peer_round_trip_seconds", seen.round_trips[peer], (peer,))
+        yield MetricSample("aegis_peer_packets_sent_total", seen.sent[peer], (peer,))
         for reason in ("unreachable", "full", "too_large"):
-            yield Figure("aegis_peer_packets_dropped_total", getattr(seen, f"dropped_{reason}")[peer], (peer, reason))
+            yield MetricSample(
+                "aegis_peer_packets_dropped_total", getattr(seen, f"dropped_{reason}")[peer], (peer, reason)
+            )
     for reason in ("refused", "garbage", "late"):
-        yield Figure("aegis_peer_connections_closed_total", getattr(seen, reason), (reason,))
+        yield MetricSample("aegis_peer_connections_closed_total", getattr(seen, reason), (reason,))
     if peers.credentials:
         yield _count_plain(peers.accepted.values(), "peers")
 
 
-def client_figures(port: TcpClientPort) -> Iterator[Figure]:
+def client_metrics(port: TcpClientPort) -> Iterator[MetricSample]:
     """Yield figures of clients' connections."""
     seen = port.statistics()
-    yield Figure("aegis_door_connections", seen.connections, ("clients",))
+    yield MetricSample("aegis_door_connections", seen.connections, ("clients",))
     for reason in ("refused", "surplus", "garbage", "late", "stalled"):
-        yield Figure("aegis_door_connections_closed_total", getattr(seen, reason), ("clients", reason))
+        yield MetricSample("aegis_door_connections_closed_total", getattr(seen, reason), ("clients", reason))
     if port.credentials:
         yield _count_plain(port.connections.values(), "clients")
 
 
-def http_figures(port: HttpPort) -> Iterator[Figure]:
+def http_metrics(port: HttpPort) -> Iterator[MetricSample]:
     """Yield figures of HTTP connections and requests."""
-    yield Figure("aegis_door_connections", len(port.connections), ("http",))
-    yield Figure("aegis_door_requests_total", port.requests.total(), ("http",))
+    yield MetricSample("aegis_door_connections", len(port.connections), ("http",))
+    yield MetricSample("aegis_door_requests_total", port.requests.total(), ("http",))
     for reason in ("refused", "surplus", "garbage", "late", "stalled"):
-        yield Figure("aegis_door_connections_closed_total", port.refused[reason], ("http", reason))
+        yield MetricSample("aegis_door_connections_closed_total", port.refused[reason], ("http", reason))
     for (path, code), count in sorted(port.requests.items()):
-        yield Figure("aegis_http_requests_total", count, (path, str(code)))
+        yield MetricSample("aegis_http_requests_total", count, (path, str(code)))
 
 
-def tls_figures(credentials: Credentials) -> Iterator[Figure]:
+def tls_metrics(credentials: Credentials) -> Iterator[MetricSample]:
     """Yield figures of the certificates that a new connection would get."""
     for certificate, expiry in credentials.current().expiries.items():
-        yield Figure("aegis_tls_expiry_timestamp_seconds", expiry, (certificate,))
-    yield Figure("aegis_tls_reload_failed", int(bool(credentials.failure)))
+        yield MetricSample("aegis_tls_expiry_timestamp_seconds", expiry, (certificate,))
+    yield MetricSample("aegis_tls_reload_failed", int(bool(credentials.failure)))
 
 
-def _count_plain(connections: Iterable[WatchedProtocol], door: str) -> Figure:
+def _count_plain(connections: Iterable[WatchedProtocol], door: str) -> MetricSample:
     """Return the figure of the connections that a node would refuse if it required TLS."""
-    return Figure("aegis_tls_plain_connections", sum(not is_encrypted(each.transport) for each in connections), (door,))
+    return MetricSample(
+        "aegis_tls_plain_connections", sum(not is_encrypted(each.transport) for each in connections), (door,)
+    )

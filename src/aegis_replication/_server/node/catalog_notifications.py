@@ -16,7 +16,7 @@ STAYS_UNSHARDED: Final = (
 )
 
 
-class CatalogNews:
+class CatalogNotifications:
     """Logs each piece of news once. The node calls `check` after each turn."""
 
     __slots__ = ("_engine", "_has_compared", "_settings", "_was_decommissioned")

@@ -12,7 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.transport.base import ClientPort, Origin
 
 
-class RequestTaker(Protocol):
+class RequestHandler(Protocol):
     """A node, as far as its ports for clients are concerned."""
 
     def on_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> None:
@@ -27,7 +27,7 @@ class PortHandler:
 
     __slots__ = ("_count", "_node", "_position")
 
-    def __init__(self, node: RequestTaker, position: int, count: int) -> None:
+    def __init__(self, node: RequestHandler, position: int, count: int) -> None:
         self._node, self._position, self._count = node, position, count
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:

@@ -34,7 +34,7 @@ class Drain:
             pass
         return not self.is_leading
 
-    def end_if_handed_over(self) -> None:
+    def end_if_transferred(self) -> None:
         """End the waiting in `run` if no hand-over is under way any more. The node calls it after each turn."""
         if self._ended is None or self._ended.done():
             return

@@ -34,7 +34,7 @@ _PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
 _RESCUER: Final = Rights("(rescue)", [CLUSTER_ADMIN])
 
 
-class _Visitor:
+class _Caller:
     """The caller behind one connection."""
 
     __slots__ = ("delayed", "digest", "origin", "rights", "wrong_tokens")
@@ -65,7 +65,7 @@ class Guard:
         self._configuration = Configuration()
         self.users: dict[str, Rights] = {}
         self._by_digest: dict[bytes, Rights] = {}
-        self._visitors: dict[ConnectionNumber, _Visitor] = {}
+        self._visitors: dict[ConnectionNumber, _Caller] = {}
         self.follow_rules()
 
     def follow_rules(self) -> bool:
@@ -141,13 +141,13 @@ class Guard:
         if visitor := self._visitors.pop(connection, None):
             visitor.delayed.clear()
 
-    def _meet(self, connection: ConnectionNumber) -> _Visitor:
+    def _meet(self, connection: ConnectionNumber) -> _Caller:
         """Return the visitor behind a new connection."""
-        visitor = self._visitors[connection] = _Visitor(origin_of(self._client_ports, connection))
+        visitor = self._visitors[connection] = _Caller(origin_of(self._client_ports, connection))
         visitor.rights = self.identify(visitor.origin, b"")
         return visitor
 
-    def _log_in(self, visitor: _Visitor, token: bytes) -> None:
+    def _log_in(self, visitor: _Caller, token: bytes) -> None:
         """Judge a visitor by `token` from now on; without one, by its connection."""
         if visitor.wrong_tokens < WRONG_TOKENS_MAX:
             visitor.digest = token and digest_of(token)
@@ -164,13 +164,13 @@ class Guard:
             why = origin.subject_error or "it shows neither token nor certificate"
         return self.failures.note("unauthenticated", origin.address, why)
 
-    def _delay(self, visitor: _Visitor, refusal: Reply, seconds: float) -> None:
+    def _delay(self, visitor: _Caller, refusal: Reply, seconds: float) -> None:
         """Send a refusal after `seconds`, or together with those that wait already."""
         if not visitor.delayed:
             self._loop.call_later(seconds, self._send_delayed, visitor)
         visitor.delayed.append(refusal)
 
-    def _send_delayed(self, visitor: _Visitor) -> None:
+    def _send_delayed(self, visitor: _Caller) -> None:
         """Send the refusals that have waited."""
         refusals, visitor.delayed = visitor.delayed, []
         reply_all(self._client_ports, refusals)

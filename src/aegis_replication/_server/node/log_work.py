@@ -64,7 +64,7 @@ class LogWork:
         try:
             return self._backlog.write(writes)
         finally:
-            self._report_room()
+            self._report_free_space()
 
     def _write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage, for the backlog: at once, or when there is room. Returns whether all is flushed."""
@@ -79,7 +79,7 @@ class LogWork:
             self._flush_in_background()
         return False
 
-    def _report_room(self) -> None:
+    def _report_free_space(self) -> None:
         """Report, to the log and to `on_capacity`, if the room on a full disk has changed since the last report."""
         was_full = self._backlog.is_full
         news = self._backlog.space_change()
@@ -142,7 +142,7 @@ class LogWork:
             self._is_marked = True
             if not self._backlog.mark(durable=self._flusher.is_inline):  # no room: a mark follows the next write
                 self._schedule_maintenance()
-                self._report_room()
+                self._report_free_space()
             elif not self._flusher.is_inline:
                 self._flush_in_background()  # a slow disk must not hold up the event loop for a mark either
 
@@ -162,7 +162,7 @@ class LogWork:
             for writes, is_durable in self._backlog.retry():
                 if is_durable:
                     self._on_flushed(writes)
-            self._report_room()
+            self._report_free_space()
         except Exception as error:
             self._on_failed(error)
             return

@@ -9,116 +9,118 @@ from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._server.node.node import Node
-from aegis_replication._server.observability.metrics import Figure
+from aegis_replication._server.observability.metrics import MetricSample
 
 
-def node_figures(node: Node) -> Iterator[Figure]:
+def node_metrics(node: Node) -> Iterator[MetricSample]:
     """Yield the values of all metrics of a node. Before its start there are only a few."""
-    yield Figure("aegis_build_info", 1, (__version__, platform.python_version()))
-    yield Figure("aegis_node_ready", not any(node.readiness().values()))
+    yield MetricSample("aegis_build_info", 1, (__version__, platform.python_version()))
+    yield MetricSample("aegis_node_ready", not any(node.readiness().values()))
     news = node.news
-    yield Figure("aegis_loop_lag_seconds", news.loop_lag)
-    yield Figure("aegis_loop_turns_total", node.turns)
-    yield Figure("aegis_wal_bytes_total", news.written_bytes)
-    yield Figure("aegis_snapshot_duration_seconds", news.snapshot_durations)
-    yield Figure("aegis_snapshot_failures_total", news.snapshot_failures)
-    yield Figure("aegis_door_requests_total", news.requests, ("clients",))
+    yield MetricSample("aegis_loop_lag_seconds", news.loop_lag)
+    yield MetricSample("aegis_loop_turns_total", node.turns)
+    yield MetricSample("aegis_wal_bytes_total", news.written_bytes)
+    yield MetricSample("aegis_snapshot_duration_seconds", news.snapshot_durations)
+    yield MetricSample("aegis_snapshot_failures_total", news.snapshot_failures)
+    yield MetricSample("aegis_door_requests_total", news.requests, ("clients",))
     if not node.has_started:
         return
-    yield from _disk_figures(node)
-    yield Figure("aegis_auth_users", len(node.guard.users))
+    yield from _disk_metrics(node)
+    yield MetricSample("aegis_auth_users", len(node.guard.users))
     for reason, count in node.guard.failures.counts.items():
-        yield Figure("aegis_auth_failures_total", count, (reason,))
+        yield MetricSample("aegis_auth_failures_total", count, (reason,))
     connected = node.peer_transport.connected()
     for peer in sorted(node.engine.peer_addresses):
-        yield Figure("aegis_peer_connected", peer in connected, (peer,))
+        yield MetricSample("aegis_peer_connected", peer in connected, (peer,))
     for group, replica in node.engine.replicas.items():
         labels = (str(group),)
-        yield Figure("aegis_raft_leader_changes_total", news.leader_changes[group], labels)
-        yield Figure("aegis_raft_elections_total", news.elections[group], labels)
-        yield from _replica_figures(replica, labels)
-        yield from _follower_figures(replica)
+        yield MetricSample("aegis_raft_leader_changes_total", news.leader_changes[group], labels)
+        yield MetricSample("aegis_raft_elections_total", news.elections[group], labels)
+        yield from _replica_metrics(replica, labels)
+        yield from _follower_metrics(replica)
         if replica.waits is not None:
-            yield from _transaction_figures(replica.waits, labels)
+            yield from _transaction_metrics(replica.waits, labels)
     if node.engine.objects is not None:
         status = node.engine.objects.status()
-        yield Figure("aegis_objects", status["count"])
-        yield Figure("aegis_object_changes", status["changes"])
+        yield MetricSample("aegis_objects", status["count"])
+        yield MetricSample("aegis_object_changes", status["changes"])
     if overview := node.shard_overview():
-        yield from _shard_figures(overview)
+        yield from _shard_metrics(overview)
 
 
-def _shard_figures(overview: ShardOverview) -> Iterator[Figure]:
+def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
     """Yield what the catalog's leader knows of all shards and their moves."""
     moving, factor = {move.shard for move in overview.moving}, overview.sharding.replication_factor
     for shard in overview.shards:
         labels = (str(shard.id),)
-        yield Figure("aegis_shard_copies", len(shard.copies), labels)
-        yield Figure("aegis_shard_missing_copies", max(factor - len(shard.copies), 0), labels)
-        yield Figure("aegis_shard_keys", shard.keys, labels)
-        yield Figure("aegis_shard_size_bytes", shard.size_bytes, labels)
-        yield Figure("aegis_shard_moving", shard.id in moving, labels)
-    yield Figure("aegis_shard_moves_planned", len(overview.planned))
-    yield Figure("aegis_shard_moves_remaining_seconds", overview.remaining_s)
+        yield MetricSample("aegis_shard_copies", len(shard.copies), labels)
+        yield MetricSample("aegis_shard_missing_copies", max(factor - len(shard.copies), 0), labels)
+        yield MetricSample("aegis_shard_keys", shard.keys, labels)
+        yield MetricSample("aegis_shard_size_bytes", shard.size_bytes, labels)
+        yield MetricSample("aegis_shard_moving", shard.id in moving, labels)
+    yield MetricSample("aegis_shard_moves_planned", len(overview.planned))
+    yield MetricSample("aegis_shard_moves_remaining_seconds", overview.remaining_s)
 
 
-def _disk_figures(node: Node) -> Iterator[Figure]:
+def _disk_metrics(node: Node) -> Iterator[MetricSample]:
     """Yield the figures of a node's disk and log files."""
     disk = node.storage.stats()
-    yield Figure("aegis_wal_fsync_duration_seconds", node.storage.flushes.durations)
-    yield Figure("aegis_wal_segments", disk.segments)
-    yield Figure("aegis_wal_flushes_aside", disk.flush_mode == "aside")
-    yield Figure("aegis_disk_full", bool(disk.full))
-    yield Figure("aegis_disk_live_bytes", disk.live_bytes)
-    yield Figure("aegis_disk_allocated_bytes", disk.allocated_bytes)
+    yield MetricSample("aegis_wal_fsync_duration_seconds", node.storage.flushes.durations)
+    yield MetricSample("aegis_wal_segments", disk.segments)
+    yield MetricSample("aegis_wal_flushes_aside", disk.flush_mode == "aside")
+    yield MetricSample("aegis_disk_full", bool(disk.full))
+    yield MetricSample("aegis_disk_live_bytes", disk.live_bytes)
+    yield MetricSample("aegis_disk_allocated_bytes", disk.allocated_bytes)
     if disk.size_bytes:
-        yield Figure("aegis_disk_free_bytes", disk.free_bytes)
-        yield Figure("aegis_disk_size_bytes", disk.size_bytes)
+        yield MetricSample("aegis_disk_free_bytes", disk.free_bytes)
+        yield MetricSample("aegis_disk_size_bytes", disk.size_bytes)
 
 
-def _replica_figures(replica: Replica, labels: tuple[str, ...]) -> Iterator[Figure]:
+def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[MetricSample]:
     """Yield the figures of one replica."""
     raft, log, proposals = replica.raft, replica.raft.log, replica.proposals
-    yield Figure("aegis_raft_term", raft.term, labels)
-    yield Figure("aegis_raft_is_leader", raft.is_leader, labels)
-    yield Figure("aegis_raft_has_leader", raft.leader is not None, labels)
-    yield Figure("aegis_raft_is_voter", raft.configuration.is_voter(raft.node), labels)
-    yield Figure("aegis_raft_commit_index", log.committed, labels)
-    yield Figure("aegis_raft_applied_index", replica.applied, labels)
-    yield Figure("aegis_raft_log_last_index", log.last_index, labels)
-    yield Figure("aegis_raft_log_memory_bytes", log.held_bytes, labels)
-    yield Figure("aegis_raft_uncommitted_bytes", log.uncommitted_bytes + replica.intake.size_bytes, labels)
-    yield Figure("aegis_raft_unapplied_bytes", log.bytes_between(replica.applied, log.committed), labels)
-    yield Figure("aegis_raft_apply_lag_entries", log.committed - replica.applied, labels)
-    yield Figure("aegis_raft_proposals_total", proposals.proposed, labels)
-    yield Figure("aegis_raft_proposals_failed_total", proposals.failed, labels)
-    yield Figure("aegis_raft_proposals_refused_total", proposals.refused + replica.intake.refused, labels)
-    yield Figure("aegis_raft_proposal_duration_seconds", proposals.durations, labels)
-    yield Figure("aegis_raft_messages_dropped_total", raft.dropped, labels)
-    yield Figure("aegis_state_differing_replicas", len(replica.comparison.differing), labels)
-    yield Figure("aegis_state_compared_index", replica.comparison.compared, labels)
-    yield Figure("aegis_snapshot_index", replica.snapshots.newest.index if replica.snapshots.newest else 0, labels)
-    yield Figure("aegis_snapshot_size_bytes", replica.snapshots.size_bytes, labels)
+    yield MetricSample("aegis_raft_term", raft.term, labels)
+    yield MetricSample("aegis_raft_is_leader", raft.is_leader, labels)
+    yield MetricSample("aegis_raft_has_leader", raft.leader is not None, labels)
+    yield MetricSample("aegis_raft_is_voter", raft.configuration.is_voter(raft.node), labels)
+    yield MetricSample("aegis_raft_commit_index", log.committed, labels)
+    yield MetricSample("aegis_raft_applied_index", replica.applied, labels)
+    yield MetricSample("aegis_raft_log_last_index", log.last_index, labels)
+    yield MetricSample("aegis_raft_log_memory_bytes", log.held_bytes, labels)
+    yield MetricSample("aegis_raft_uncommitted_bytes", log.uncommitted_bytes + replica.intake.size_bytes, labels)
+    yield MetricSample("aegis_raft_unapplied_bytes", log.bytes_between(replica.applied, log.committed), labels)
+    yield MetricSample("aegis_raft_apply_lag_entries", log.committed - replica.applied, labels)
+    yield MetricSample("aegis_raft_proposals_total", proposals.proposed, labels)
+    yield MetricSample("aegis_raft_proposals_failed_total", proposals.failed, labels)
+    yield MetricSample("aegis_raft_proposals_refused_total", proposals.refused + replica.intake.refused, labels)
+    yield MetricSample("aegis_raft_proposal_duration_seconds", proposals.durations, labels)
+    yield MetricSample("aegis_raft_messages_dropped_total", raft.dropped, labels)
+    yield MetricSample("aegis_state_differing_replicas", len(replica.comparison.differing), labels)
+    yield MetricSample("aegis_state_compared_index", replica.comparison.compared, labels)
+    yield MetricSample(
+        "aegis_snapshot_index", replica.snapshots.newest.index if replica.snapshots.newest else 0, labels
+    )
+    yield MetricSample("aegis_snapshot_size_bytes", replica.snapshots.size_bytes, labels)
 
 
-def _transaction_figures(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[Figure]:
+def _transaction_metrics(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[MetricSample]:
     """Yield the figures of transactions in one replica of a shard."""
-    yield Figure("aegis_shard_tx_commits_total", waits.votes["committed"], labels)
+    yield MetricSample("aegis_shard_tx_commits_total", waits.votes["committed"], labels)
     for reason in ("changed", "locked", "abandoned"):
-        yield Figure("aegis_shard_tx_conflicts_total", waits.votes[reason], (*labels, reason))
-    yield Figure("aegis_shard_tx_lock_waits_total", waits.waited, labels)
-    yield Figure("aegis_shard_tx_prepared", len(waits.intents.prepared), labels)
-    yield Figure("aegis_shard_tx_records", len(waits.intents.records), labels)
-    yield Figure("aegis_shard_tx_oldest_lock_seconds", waits.oldest_lock()[1] / 1000.0, labels)
+        yield MetricSample("aegis_shard_tx_conflicts_total", waits.votes[reason], (*labels, reason))
+    yield MetricSample("aegis_shard_tx_lock_waits_total", waits.waited, labels)
+    yield MetricSample("aegis_shard_tx_prepared", len(waits.intents.prepared), labels)
+    yield MetricSample("aegis_shard_tx_records", len(waits.intents.records), labels)
+    yield MetricSample("aegis_shard_tx_oldest_lock_seconds", waits.oldest_lock()[1] / 1000.0, labels)
 
 
-def _follower_figures(replica: Replica) -> Iterator[Figure]:
+def _follower_metrics(replica: Replica) -> Iterator[MetricSample]:
     """Yield what a leader measures of each other member; nothing on a replica that doesn't lead."""
     role = replica.raft.current_role
     if not isinstance(role, Leader):
         return
     for peer, progress in sorted(role.replication.progress.items()):
         labels = (str(replica.group), peer)
-        yield Figure("aegis_raft_peer_match_lag_entries", replica.raft.log.last_index - progress.match, labels)
+        yield MetricSample("aegis_raft_peer_match_lag_entries", replica.raft.log.last_index - progress.match, labels)
         silent_ms = max(replica.now_ms - progress.heard_ms, 0.0)
-        yield Figure("aegis_raft_peer_last_contact_seconds", silent_ms / 1000.0, labels)
+        yield MetricSample("aegis_raft_peer_last_contact_seconds", silent_ms / 1000.0, labels)

@@ -29,13 +29,13 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.node.backup_work import BackupWork
-from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED, CatalogNews
+from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED, CatalogNotifications
 from aegis_replication._server.node.client_ports import PortHandler, reply_all
 from aegis_replication._server.node.drain import Drain
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.log_work import LogWork
-from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
 from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication._server.node.startup import (
@@ -91,7 +91,7 @@ class Node:
         self.storage = storage
         self.peer_transport = peers
         self.client_ports = list(client_ports)
-        self.news = News(self.id, joins=storage.identity.joins)
+        self.news = Notifications(self.id, joins=storage.identity.joins)
         self._machines = dict(machines)
         self._random = random or Random()
         self._phase = Phase.NEW
@@ -115,7 +115,7 @@ class Node:
         self._stopping: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
         self._readiness = Readiness()
-        self._catalog_news: CatalogNews | None = None  # on a node of a sharded cluster
+        self._catalog_news: CatalogNotifications | None = None  # on a node of a sharded cluster
         self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
         self._next_warning_at = 0.0  # when the log may warn again that the event loop stood still
         self.turns = 0
@@ -153,7 +153,7 @@ class Node:
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
         load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
-            self._catalog_news = CatalogNews(self.engine, self.options.shards)
+            self._catalog_news = CatalogNotifications(self.engine, self.options.shards)
         elif self.options.shards.given:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
         self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
@@ -418,7 +418,7 @@ class Node:
             self._schedule_turn()
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
         self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
-        self._drain.end_if_handed_over()
+        self._drain.end_if_transferred()
         if self._catalog_news is not None:
             self._catalog_news.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:

@@ -15,7 +15,7 @@ from aegis_replication.log import SnapshotMeta
 log = logging.getLogger("aegis.node")
 
 
-class News:
+class Notifications:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
     __slots__ = (

@@ -120,7 +120,7 @@ class Readiness:
         if raft.leader is None:
             trouble = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
             return {"member": "", "leader": trouble}
-        return {"member": "", "leader": "", "room": _lack_of_room(replica), "applied": self._lag(replica)}
+        return {"member": "", "leader": "", "room": _lack_of_space(replica), "applied": self._lag(replica)}
 
     def _lag(self, replica: Replica) -> str:
         """Say how far a replica is behind what was committed when its node started; "" once it has applied that."""
@@ -142,7 +142,7 @@ class Readiness:
         return ""
 
 
-def _lack_of_room(replica: Replica) -> str:
+def _lack_of_space(replica: Replica) -> str:
     """Say why a follower with a full disk can't answer reads that must see the newest writes; "" while it can."""
     role = replica.raft.current_role
     if not replica.full or not isinstance(role, Follower) or role.told_commit <= replica.applied:

@@ -22,7 +22,7 @@ from aegis_replication._core.replica.events import (
     SnapshotSaved,
     SnapshotsDropped,
 )
-from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.notifications import Notifications
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import SnapshotWriter, Storage
@@ -47,7 +47,7 @@ class SnapshotWork:
         loop: asyncio.AbstractEventLoop,
         *,
         answer: Callable[[Event], None],
-        news: News,
+        news: Notifications,
     ) -> None:
         self._node, self._storage, self._loop, self._answer, self._news = node, storage, loop, answer, news
         self._tasks: dict[asyncio.Task[None], GroupId] = {}

@@ -65,7 +65,7 @@ def make_engine(
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
-    shards = ShardOptions(founding_settings(options.shards, storage.identity), options.shards.site, make_machine)
+    shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine)
     engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
     if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
         raise ConfigError(
@@ -83,7 +83,7 @@ def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[Gro
         engine.open_objects().load(own, partial(storage.snapshots.pieces, OWN_GROUP))
 
 
-def founding_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:
+def bootstrap_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:
     """Return the settings with which the node of this directory would found shards; None if it founds none."""
     return shards.sharding if identity.is_sharded and not identity.joins else None
 

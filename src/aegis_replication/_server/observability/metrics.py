@@ -25,7 +25,7 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
         return last if last in ("seconds", "bytes") else ""
 
 
-class Figure(NamedTuple):
+class MetricSample(NamedTuple):
     """One value of a metric at the time of the look; `labels` in the order of the metric's own."""
 
     name: str

@@ -30,11 +30,11 @@ def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None
     rows = [node_row({"address": "", **status})]
     if "0" not in status["groups"]:
         return summary(leader, troubles, rows)
-    troubles += _shard_troubles(status, overview)
+    troubles += _shard_problems(status, overview)
     return {**summary(leader, troubles, rows), "shards": msgspec.to_builtins(overview)}
 
 
-def _shard_troubles(status: Mapping[str, Any], overview: ShardOverview | None) -> list[str]:
+def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -> list[str]:
     """Return what is wrong with all shards; without an `overview`, with those in which the node votes."""
     if overview is None:
         own = {int(group): each for group, each in status["groups"].items() if each["membership"] == "voter"}

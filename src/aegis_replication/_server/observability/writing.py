@@ -13,7 +13,7 @@ from typing import Final, TextIO
 LINES_MAX: Final = 10_000
 """How many lines wait for a reader; more are dropped and counted."""
 
-_PATIENCE_MS: Final = 1000
+_TIMEOUT_MS: Final = 1000
 
 _escape: Final = codecs.lookup("unicode_escape").encode  # found now: later there may be no file handle to load it with
 
@@ -44,7 +44,7 @@ def _takes_text(stream: TextIO) -> bool:
         poll.register(stream.fileno(), select.POLLOUT)
     except io.UnsupportedOperation:  # a stream in memory
         return True
-    return bool(poll.poll(_PATIENCE_MS))
+    return bool(poll.poll(_TIMEOUT_MS))
 
 
 class LineWriter:
@@ -72,7 +72,7 @@ class LineWriter:
             self._lines.append(line)
             self._changed.notify_all()
 
-    def flush(self, seconds: float = _PATIENCE_MS / 1000) -> None:
+    def flush(self, seconds: float = _TIMEOUT_MS / 1000) -> None:
         """Wait until all lines are written, at most for so long."""
         with self._changed:
             self._changed.wait_for(lambda: not (self._lines or self._is_writing), seconds)

@@ -21,10 +21,10 @@ from aegis_replication.storage.directory import (
 )
 from aegis_replication.storage.files import Files, RealFiles
 
-ASIDE_NAME = "set-aside-"
+QUARANTINE_NAME = "set-aside-"
 
 
-class SetAside(msgspec.Struct, frozen=True):
+class Quarantined(msgspec.Struct, frozen=True):
     """The result of setting a directory aside. Its field names are API: `aegis wal set-aside -o json`."""
 
     directory: str
@@ -37,7 +37,7 @@ class SetAside(msgspec.Struct, frozen=True):
 
 def quarantine(
     directory: str | os.PathLike[str], stamp: str, *, is_to_change: bool, files: Files | None = None
-) -> SetAside:
+) -> Quarantined:
     """Move the files of a stopped node to `set-aside-STAMP` in its directory. Without `is_to_change` only say which.
 
     The identity is moved last. If the call is interrupted, no node starts there until the same call has moved the rest.
@@ -52,7 +52,7 @@ def quarantine(
         try:
             whose = _owner_of(files, root)
             parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME) if name in names]
-            aside = f"{root}/{_begun(files, root, names) or ASIDE_NAME + stamp}"
+            aside = f"{root}/{_begun(files, root, names) or QUARANTINE_NAME + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
             left = [f"{part}/{name}" for part in parts for name in sorted(files.list(f"{root}/{part}"))]
             left.append(IDENTITY_NAME)
@@ -64,7 +64,7 @@ def quarantine(
                     _move(files, f"{root}/{name}", f"{aside}/{name}")
         finally:
             files.close(lock)
-    return SetAside(root, whose.cluster, whose.node, aside, tuple(left), whose.is_sharded)
+    return Quarantined(root, whose.cluster, whose.node, aside, tuple(left), whose.is_sharded)
 
 
 def _move(files: Files, source: str, target: str) -> None:
@@ -86,6 +86,6 @@ def _owner_of(files: Files, root: str) -> Identity:
 def _begun(files: Files, root: str, names: list[str]) -> str | None:
     """Return the name of the directory to which an interrupted call was moving files; None if there is none."""
     for name in reversed(names):
-        if name.startswith(ASIDE_NAME) and IDENTITY_NAME not in files.list(f"{root}/{name}"):
+        if name.startswith(QUARANTINE_NAME) and IDENTITY_NAME not in files.list(f"{root}/{name}"):
             return name
     return None

@@ -188,7 +188,7 @@ STORAGE = (
     Mutant(
         "full_for_ever",
         "nobody looks whether a full disk has room again",
-        (instead(Wal, "regain_room", _find_no_room),),
+        (instead(Wal, "regain_space", _find_no_room),),
     ),
     Mutant(
         "damage_taken_for_torn",

@@ -18,7 +18,7 @@ from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.objects.requests import Export, Leave, Listing, Open, Query, Update, Wait
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetNodeState
-from aegis_replication._server.node.metrics import node_figures
+from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication.cli.main import main
 from aegis_replication.crdt import ORSet, PNCounter
 from tests.fuzz.object_samples import CALLS
@@ -38,7 +38,7 @@ async def test_ones_own_group_says_nothing_of_the_cluster():
         assert node.engine.introduction == before
         assert not node.is_leader
         assert [*node.status()["groups"]] == ["1"]
-        assert not any(str(OWN_GROUP) in figure.labels for figure in node_figures(node))
+        assert not any(str(OWN_GROUP) in figure.labels for figure in node_metrics(node))
         assert await node.drain(timeout=HUNG)
 
 

@@ -10,10 +10,10 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._server.http.answer import Request
 from aegis_replication._server.http.metrics import OPEN_METRICS, TEXT, metrics_page
-from aegis_replication._server.observability.metrics import METRICS, Figure, Metric
+from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
 
 
-def figures() -> Iterator[Figure]:
+def figures() -> Iterator[MetricSample]:
     """One of every metric; label values that must be escaped."""
     for metric in METRICS:
         value: float | Histogram = 7
@@ -21,7 +21,7 @@ def figures() -> Iterator[Figure]:
             value = Histogram((0.1, 1.0))
             for seconds in (0.05, 0.1, 0.5, 3.0):
                 value.observe(seconds)
-        yield Figure(metric.name, value, tuple(f'{label} "\\\n' for label in metric.labels))
+        yield MetricSample(metric.name, value, tuple(f'{label} "\\\n' for label in metric.labels))
 
 
 @pytest.mark.parametrize(
@@ -63,16 +63,16 @@ def test_the_process_itself_is_shown() -> None:
 
 def test_a_figure_that_is_no_metric_is_a_mistake_of_ours() -> None:
     with pytest.raises(AssertionError, match="figures of no metric: aegis_nonsense"):
-        metrics_page([lambda: [Figure("aegis_nonsense", 1)]])(Request())
+        metrics_page([lambda: [MetricSample("aegis_nonsense", 1)]])(Request())
 
 
 def test_nothing_is_kept_between_two_scrapes() -> None:
     """Each is what the sources say then: there is no copy of a counter that could fall behind."""
-    now = [Figure("aegis_raft_term", 1, ("1",))]
+    now = [MetricSample("aegis_raft_term", 1, ("1",))]
     page = metrics_page([lambda: now])
 
     first = page(Request()).body.decode()
-    now[:] = [Figure("aegis_raft_term", 2, ("2",))]
+    now[:] = [MetricSample("aegis_raft_term", 2, ("2",))]
     second = page(Request()).body.decode()
 
     assert 'aegis_raft_term{group="1"} 1.0' in first

@@ -7,7 +7,7 @@ import pytest
 
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged, no_effects
-from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.notifications import Notifications
 
 
 def effects(*changes: RoleChanged, configurations: tuple[ConfigurationChanged, ...] = ()) -> Effects:
@@ -16,7 +16,7 @@ def effects(*changes: RoleChanged, configurations: tuple[ConfigurationChanged, .
 
 def test_a_leader_that_is_seen_again_is_no_change_of_leader(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    news = News("n1")
+    news = Notifications("n1")
 
     news.tell(effects(RoleChanged(1, 1, "candidate", None, "it was silent")))
     news.tell(effects(RoleChanged(1, 1, "follower", "n2", "n2 leads")))
@@ -33,7 +33,7 @@ def test_a_leader_that_is_seen_again_is_no_change_of_leader(caplog: pytest.LogCa
 
 def test_members_are_told_when_they_changed_and_not_when_an_address_did(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    news = News("n1")
+    news = Notifications("n1")
     one = Configuration(("n1",))
 
     for index, configuration in enumerate(
@@ -53,13 +53,13 @@ def test_a_node_without_members_says_what_it_waits_for(
 ) -> None:
     caplog.set_level(logging.INFO)
 
-    News("n1", joins=joins).tell(effects(configurations=(ConfigurationChanged(1, 0, Configuration(())),)))
+    Notifications("n1", joins=joins).tell(effects(configurations=(ConfigurationChanged(1, 0, Configuration(())),)))
 
     assert said in caplog.text
 
 
 def test_observers_hear_of_roles_only() -> None:
-    news, heard = News("n1"), list[object]()
+    news, heard = Notifications("n1"), list[object]()
     news.observers.append(heard.append)
     change = RoleChanged(1, 1, "leader", "n1", "won")
 

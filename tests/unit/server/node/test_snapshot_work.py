@@ -12,7 +12,7 @@ import pytest
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._core.replica.effects import DropSnapshots, SaveSnapshot, StoreChunk
 from aegis_replication._core.replica.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved, SnapshotsDropped
-from aegis_replication._server.node.notifications import News
+from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import SnapshotMeta
@@ -22,9 +22,9 @@ from aegis_replication.storage.memory import MemoryStorage
 META = SnapshotMeta(3, 40, 0, b"", 0)
 
 
-async def save(pieces: Iterator[bytes]) -> tuple[News, Event]:
+async def save(pieces: Iterator[bytes]) -> tuple[Notifications, Event]:
     """Have a snapshot of `pieces` saved; what was counted, and the answer."""
-    news, answered = News("n1"), asyncio.get_running_loop().create_future()
+    news, answered = Notifications("n1"), asyncio.get_running_loop().create_future()
     storage = MemoryStorage(Identity("tests", "n1", 1))
     work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=news)
 
@@ -104,7 +104,7 @@ async def test_only_the_event_loop_changes_the_tables_of_snapshots() -> None:
     vars(snapshots).update(tables)
     tables["_parts"] = snapshots.receiver._parts = WatchedTable(snapshots.receiver._parts)
     answers: asyncio.Queue[Any] = asyncio.Queue()
-    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, news=News("n2"))
+    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, news=Notifications("n2"))
 
     async with asyncio.timeout(60):
         work.begin(SaveSnapshot(DATA_GROUP, META, iter([b"x"])))
@@ -134,7 +134,7 @@ async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
     size = writer.finish()
     data, _ = leader.snapshots.read(DATA_GROUP, META.id, 0, size)
     answered: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
-    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answered.set_result, news=News("n2"))
+    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answered.set_result, news=Notifications("n2"))
 
     work.begin(StoreChunk(DATA_GROUP, "n1", META, 0, size, data))
     async with asyncio.timeout(60):
@@ -154,7 +154,7 @@ def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
     """Return the work on the snapshots of a new storage, that storage, and the answers."""
     storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
     loop = asyncio.get_running_loop()
-    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=News("n1")), storage, answers
+    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=Notifications("n1")), storage, answers
 
 
 @pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])
