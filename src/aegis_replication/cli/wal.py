@@ -92,7 +92,7 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
     return exit_codes.ERROR if damaged else exit_codes.OK
 
 
-@app.command(help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
+@app.command(name="set-aside", help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
 def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
     """Keep a directory that can't be repaired aside, so that its node comes back empty and is added anew.
 
