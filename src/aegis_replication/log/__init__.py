@@ -1,4 +1,4 @@
-"""One group's replicated log: entries as bytes, the log in memory, and what storage is told and tells back."""
+"""One group's replicated log: entry encoding, the in-memory log, and the records exchanged with storage."""
 
 from aegis_replication.log.frames import (
     FORMAT_COORDINATION,

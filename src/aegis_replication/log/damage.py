@@ -1,6 +1,6 @@
-"""The damaged entries of one log, and how far the repair of each has come (FAST'18).
+"""The damaged entries of one log and their repair progress (FAST'18).
 
-The disk holds such an entry's header, which says who the entry is, and lacks its payload.
+The header that identifies such an entry is intact on disk, but the payload is lost.
 """
 
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ class Stage(Enum):
 
 
 class DamagedEntries:
-    """An entry is in here until it is durable as a whole, or isn't part of the log any more."""
+    """Tracks each damaged entry until its repair is durable or the entry leaves the log."""
 
     __slots__ = ("_writes", "stages")
 
@@ -29,7 +29,7 @@ class DamagedEntries:
         self._writes: dict[LogIndex, int] = {}
 
     def in_stage(self, stage: Stage) -> list[LogIndex]:
-        """The entries whose repair has come so far and no further."""
+        """Return the indexes of the entries in `stage`."""
         return [index for index, each in self.stages.items() if each is stage]
 
     def start_write(self, number: int) -> list[LogIndex]:
@@ -40,7 +40,7 @@ class DamagedEntries:
         return arrived
 
     def on_written(self, number: int) -> None:
-        """Drop what writes up to `number`, which are durable, have made whole."""
+        """Remove the entries repaired by writes up to `number`, which are now durable."""
         for index in [index for index, write in self._writes.items() if write <= number]:
             del self.stages[index], self._writes[index]
 

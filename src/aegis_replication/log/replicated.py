@@ -47,7 +47,7 @@ class ReplicatedLog:
         self.base = base
         self.base_stamp = base_stamp
         self._entries: list[Entry] = list(entries)
-        # How many bytes of frames end where the base and each entry does, counted from anywhere: see `bytes_between`.
+        # Cumulative frame sizes at the base and after each entry, from an arbitrary offset: see `bytes_between`.
         self._ends: list[int] = [0, *accumulate(len(entry.frame) for entry in self._entries)]
         # Highest index known stored on a majority. Only rises. Invariant: base <= committed <= last.
         self.committed: LogIndex = base.index
@@ -106,7 +106,7 @@ class ReplicatedLog:
         return self._entries[index - self.first]
 
     def bytes_between(self, after: LogIndex, last: LogIndex) -> int:
-        """The size of the entries (after, last]; what lies under the base counts nothing."""
+        """Return the size of the entries (after, last], excluding compacted entries."""
         ends, base = self._ends, self.base.index
         return ends[last - base] - ends[max(after - base, 0)]
 
@@ -140,7 +140,7 @@ class ReplicatedLog:
         return chosen
 
     def matches(self, previous: EntryId) -> bool:
-        """Whether this log holds `previous`. What lies under the base is committed, so it matches always (§5.3)."""
+        """Whether this log contains `previous`. Compacted entries are committed, so they always match (§5.3)."""
         return previous.index <= self.base.index or self.term_at(previous.index) == previous.term
 
     def last_at_most(self, index: LogIndex, term: Term) -> EntryId:
@@ -225,7 +225,7 @@ class ReplicatedLog:
         return entries
 
     def on_written(self, number: int) -> None:
-        """Raise the durable mark: writes up to `number` are on disk. What was cut away meanwhile doesn't count."""
+        """Advance the durable index after writes up to `number` were flushed, ignoring entries truncated since."""
         while self._in_flight and self._in_flight[0][0] <= number:
             self._written = max(self._written, self._in_flight.popleft()[1])
         if self.damage.stages:
@@ -258,10 +258,10 @@ class ReplicatedLog:
         return is_held and self.damage.stages.get(entry.index) is not Stage.MISSING
 
     def repair(self, entry: Entry) -> bool:
-        """Put the whole `entry` in the place of the damaged one; False if it isn't the one that is missing.
+        """Replace a damaged entry with the intact `entry`. Return False if `entry` is not a missing one.
 
-        The damaged entry's header has been proved right, and says term, index, length and checksum: whatever has the
-        same header is the same entry.
+        The damaged entry's header has been verified and contains term, index, length and checksum, so an equal header
+        identifies the same entry.
         """
         if self.damage.stages.get(entry.index) is not Stage.MISSING:
             return False
@@ -298,7 +298,7 @@ class ReplicatedLog:
         self._handed = max(self._handed, index)
 
     def reset(self, base: EntryId, stamp: int) -> None:
-        """Start over after a snapshot that this log doesn't contain: all of it goes (§7)."""
+        """Discard the whole log and restart after a snapshot whose last entry it does not contain (§7)."""
         assert base.index > self.committed, f"snapshot {base} is behind committed {self.committed}"
         self._entries.clear()
         del self._ends[1:]

@@ -1,4 +1,4 @@
-"""What storage is told to keep of one group, and what it tells after a restart."""
+"""The records that storage writes for one group and recovers after a restart."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from aegis_replication.log.frames import Entry, EntryId
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a replica must never forget (Figure 2, "Persistent state")."""
+    """The state that a replica must keep across restarts (Figure 2, "Persistent state")."""
 
     term: Term = 0
     voted_for: NodeId | None = None
@@ -47,7 +47,7 @@ class LogWrite(msgspec.Struct, frozen=True):
 
 
 class RecoveredGroup(msgspec.Struct):
-    """What a data directory holds of one group after a restart."""
+    """The state of one group as recovered from a data directory."""
 
     hard_state: HardState
     base: EntryId  # of the entry before the first one held

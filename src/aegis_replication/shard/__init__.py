@@ -1,4 +1,4 @@
-"""Shards: which part of the keys belongs to which Raft group, whom to ask for a key, and where replicas should be.
+"""Sharding: the mapping of keys to Raft groups, request routing and replica placement.
 
 Plain values and functions, without network, clock or disk. docs/shard.md shows how to use them.
 """

@@ -73,7 +73,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Bytes of one piece of a frozen state; none behind the last piece."""
+    """Part of one piece of a frozen state. `data` is empty after the last piece."""
 
     data: bytes
     checksum: int | None  # CRC-32 of the whole piece if it ends here

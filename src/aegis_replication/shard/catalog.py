@@ -23,7 +23,7 @@ FIRST_ENTRY = EntryId(1, 1)
 
 
 class Sharding(msgspec.Struct, frozen=True, gc=False):
-    """The settings of a sharded cluster. Its founders give them, and the catalog keeps them."""
+    """The settings of a sharded cluster, given at bootstrap and stored in the catalog."""
 
     strategy: Strategy = "hash"
     shard_count: int = 16  # of a new cluster; with "range" it begins with one
@@ -33,7 +33,7 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
     split_bytes: int = 64 * 1024 * 1024  # of keys and values, above which a shard splits by itself; 0: never
 
     def describe(self) -> str:
-        """Return the settings in which founders must agree. Peers compare this text: never change its form."""
+        """Return the settings that all initial voters must share. Peers compare this text: never change its form."""
         return (
             f"strategy = {self.strategy}, shard_count = {self.shard_count}, "
             f"replication_factor = {self.replication_factor}"
@@ -56,16 +56,17 @@ class CatalogNode(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class SplitOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The wish that a shard's leader split the shard."""
+    """A request that a shard's leader split the shard."""
 
     number: int  # differs from that of each earlier order to this shard
     at: bytes | None = None  # the first token of the new shard; None: the middle
 
 
 class Placement(msgspec.Struct, frozen=True, array_like=True):
-    """Where one shard should be, and how far it has got there.
+    """The desired placement of one shard, and the progress towards it.
 
-    A placement is settled when the shard's own log has committed exactly the wanted voters, under this `version`.
+    A placement has converged (`is_settled`) when the shard's own log has committed exactly the desired voters under
+    this `version`.
     """
 
     shard: Shard
@@ -98,9 +99,9 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         return Placement(self.shard, voters, self.version, self.version, voters, committed, split=self.split)
 
     def split_at(self, at: bytes, new: GroupId) -> tuple["Placement", "Placement"]:
-        """Return the placements after a split at the token `at`: of this shard, and of the shard `new` behind it.
+        """Return the placements of this shard and of the following shard `new` after a split at token `at`.
 
-        The settled voters found the new shard. They were the members at the split, whatever move was wanted since.
+        `settled_voters` bootstrap the new shard. They were the members at the split, regardless of later moves.
         """
         left, founders = replace(self.shard, end=at, generation=self.shard.generation + 1), self.settled_voters
         voters = tuple(sorted(founders, key=lambda node: node not in left.voters[:1]))

@@ -40,7 +40,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Route(msgspec.Struct, frozen=True, gc=False):
-    """Whom to ask: a shard, and the nodes that can answer, the best first."""
+    """The destination of a request: a shard and the nodes that can serve it, in order of preference."""
 
     shard: GroupId
     nodes: tuple[NodeId, ...]
@@ -123,18 +123,18 @@ class ShardMap:
     # --- which node ---
 
     def route_write(self, key: str | bytes) -> Route:
-        """Return whom to ask for a change of the key: the node that should lead its shard comes first."""
+        """Return the route for a write to the key, with the shard's preferred leader first."""
         shard = self.shard_for_key(key)
         return Route(shard.id, shard.voters)
 
     def route_read(self, key: str | bytes, *, near: NodeId | None = None) -> Route:
-        """Return whom to ask for the key when any replica will do: `near` comes first if it holds the shard."""
+        """Return the route for a read from any replica. If `near` holds the shard, it comes first."""
         return _near_first(self.shard_for_key(key), near)
 
     def route_range(
         self, start: str | bytes = b"", end: str | bytes | None = None, *, near: NodeId | None = None
     ) -> list[Route]:
-        """Return whom to ask for the keys of a range, one route for each shard that may hold some."""
+        """Return one route for each shard that may hold keys in the range."""
         return [_near_first(shard, near) for shard in self.shards_for_range(start, end)]
 
     # --- newer maps ---

@@ -1,6 +1,6 @@
-"""Placement: on which nodes the replicas of each shard should be, and the moves that lead there.
+"""Replica placement, and planning of the moves that achieve it.
 
-A plan depends on nothing but its arguments. Carried out to its end, it leaves nothing to plan.
+A plan depends only on its arguments. After all its moves are applied, planning again returns no moves.
 """
 
 from collections import Counter, deque
@@ -29,7 +29,7 @@ _HOST_WEIGHT: Final = 10_000
 
 
 class Site(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Where a node stands. Nodes on one host, or in one zone, may fail together."""
+    """A node's failure domain. Nodes on the same host or in the same zone may fail together."""
 
     host: str = ""  # "": a host of its own
     zone: str = ""  # all nodes without one count as one zone
@@ -167,7 +167,7 @@ class _Plan:
                 self._name(shard, tuple(node for node in voters if node != surplus), "has more replicas than wanted")
 
     def add_missing(self, factor: int) -> None:
-        """Give a replica more to each shard that has too few, as often as it takes."""
+        """Add replicas to each under-replicated shard until it has `factor`."""
         for shard in self.voters:
             while len(self.voters[shard]) < factor:
                 self._move(shard, (*self.voters[shard], self._best_place(shard)), "has too few replicas")

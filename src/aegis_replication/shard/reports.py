@@ -1,4 +1,4 @@
-"""Reports: what each node tells the catalog's leader about the replicas that it holds."""
+"""The reports in which each node describes its replicas to the catalog's leader."""
 
 import msgspec
 
@@ -34,7 +34,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A command that settles transactions, on its way to the leader of the shard that its packet names."""
+    """A transaction resolution command, addressed to the leader of the shard named in its packet."""
 
     command: bytes  # an encoded Decide, Resolve or Forget
     hops: int = 2  # how often it may still be sent on: to a node that holds the shard, and from there to its leader

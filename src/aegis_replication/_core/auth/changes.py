@@ -1,4 +1,4 @@
-"""Admins' requests about users at the home group's leader. A change is answered when the members have it."""
+"""User management on the home group's leader. A change is acknowledged once it has reached the members."""
 
 from typing import Final
 

@@ -33,7 +33,7 @@ _OBJECT_REQUEST: Final = msgspec.msgpack.Decoder(_ObjectRequest)
 
 
 class Objection(NamedTuple):
-    """The reply that a request gets instead of being carried out."""
+    """The reply to a request that fails authorization."""
 
     status: int
     detail: Any
@@ -62,7 +62,7 @@ class Permissions:
         self._head_bytes = wire.GENERATION.size if is_sharded else 0
 
     def check(self, rights: Rights, kind: int, body: bytes) -> Objection | None:
-        """Return the objection to a user's request; None if the user may make it."""
+        """Return the denial of a user's request, or None if the request is allowed."""
         if rights.is_cluster_admin:
             return None
         try:
@@ -101,7 +101,7 @@ class Permissions:
         return "" if is_description(kind, body) else _ADMIN
 
     def _check_command(self, rights: Rights, body: bytes) -> Objection | None:
-        """Return the objection to a command: to its keys, its session or its transactions."""
+        """Check a command's keys, session and transactions, and return the denial if there is one."""
         if not self._has_keys:
             session, sequence, _, _ = _OWN_COMMAND.decode(body)
             if not rights.write.has(b""):
@@ -132,7 +132,7 @@ def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:
 
 
 def _check_session(rights: Rights, session: bytes, sequence: int) -> Objection | None:
-    """Return the objection to a session that isn't the user's own. It leads the client to open one that is."""
+    """Return a denial if the session is not the user's own. The client then opens a new session."""
     if not session or session.startswith(rights.session_prefix):
         return None
     if sequence:
@@ -142,7 +142,7 @@ def _check_session(rights: Rights, session: bytes, sequence: int) -> Objection |
 
 
 def _check_transactions(rights: Rights, command: Any) -> Objection | None:
-    """Return the objection to a command of two-phase commit that names the transaction of another user."""
+    """Return a denial if a two-phase commit command refers to another user's transaction."""
 
     def is_own(transaction: bytes) -> bool:
         """Return whether the Commit of `transaction` has a session of this user."""
@@ -156,7 +156,7 @@ def _check_transactions(rights: Rights, command: Any) -> Objection | None:
 
 
 def _denied(rights: Rights, role: str) -> Objection:
-    """Return the objection that a user lacks `role`."""
+    """Return the denial for a user who lacks `role`."""
     if isinstance(rights, NodeRights):
         return Objection(wire.DENIED, (rights.explain_denial(), b""))
     return Objection(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))

@@ -91,11 +91,11 @@ class ReplicationEngine:
         self._others_due_ms = now_ms if len(groups) > 1 else inf
         # Whether some log holds more than its first entry, which every founder makes for itself. Peers are told so.
         self.has_log = any(replica.raft.log.last_index > 1 for replica in self.replicas.values())
-        # The cluster that this node's data is from, as the home group says; 0: not known yet. Once known, it stays.
+        # The cluster id according to the home group, or 0 if unknown. Once set, it never changes.
         self.origin = self.home.raft.origin
-        # What this node said of itself when it started; the same in all groups.
+        # This node's peer info at startup, which is the same in all groups.
         self._own_introduction = next(iter(groups.values())).introduction
-        # The peers and the introduction that the host was told last.
+        # The peer addresses and own peer info last reported to the host.
         self._told: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
         # Made when the node first meets an object, from a seed that the host draws anew for each process.
         self.objects: ObjectService | None = None
@@ -204,7 +204,7 @@ class ReplicationEngine:
         return effects
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
-        """Do what follows for the whole node from what these replicas have done: nothing, while groups are fixed."""
+        """Hook for node-wide work after the replicas in `collected` have run. Does nothing by default."""
 
     def release_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
@@ -220,7 +220,7 @@ class ReplicationEngine:
         effects.leased = []
 
     def _end_bootstrap(self) -> None:
-        """Note that this node holds data now, so that no group waits any longer for what other founders say."""
+        """Record that this node holds data, so that no group keeps waiting for the other initial voters."""
         self.has_log = True
         if self.founding is not None:
             self.founding.is_over = True
@@ -229,7 +229,7 @@ class ReplicationEngine:
         """Tell the host who the peers are if they, or what this node says to them, have changed."""
         self.home.has_new_members = False
         peers, introduction = self.peer_addresses, self.introduction
-        # An introduction names the newest configuration, so that peers that were away learn of it.
+        # The peer info includes the newest configuration, so that peers that were offline learn of it.
         if (peers, introduction) != self._told:
             self._told, effects.peer_addresses = (peers, introduction), peers
             for gone in self.addresses.keys() - peers.keys():
@@ -281,7 +281,7 @@ class ReplicationEngine:
 
     @property
     def introduction(self) -> PeerInfo:
-        """What this node says of itself when it connects now."""
+        """The peer info that this node currently sends in handshakes."""
         return msgspec.structs.replace(
             self._own_introduction,
             configuration=self.home.raft.configurations.newest,
@@ -373,7 +373,7 @@ class ReplicationEngine:
             replica.raft.on_refused()
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
-        """Tell all replicas what a connected peer says of itself."""
+        """Pass a connected peer's info to all replicas."""
         self._refusers.discard(event.peer)
         if self.founding is not None:
             self.founding.note_log(event.peer, event.introduction.has_log)
@@ -383,17 +383,17 @@ class ReplicationEngine:
             self._introduce(replica, event.peer, event.introduction)
 
     def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
-        """Tell one replica what a peer says of itself."""
+        """Pass a peer's info to one replica."""
         replica.on_introduction(peer, introduction)
         replica.compare_python(peer, introduction.python, self._effects)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
-        """Hand over all groups that this node leads."""
+        """Transfer leadership of all groups that this node leads."""
         for replica in self._all_replicas():
             replica.hand_over()
 
     def _on_room_changed(self, event: DiskSpaceChanged) -> None:
-        """Tell all replicas whether the disk is full. They share what room is left."""
+        """Tell all replicas whether the disk is full, and divide the remaining space among them."""
         is_full = event.room_bytes is not None
         if is_full != any(replica.full for replica in self.replicas.values()):
             self._effects.news.append(DiskFilled(event.why) if is_full else DiskHasRoom())
@@ -423,9 +423,10 @@ class ReplicationEngine:
 
 
 def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Bootstrap | None:
-    """Return what keeps a node with an empty directory from founding a second cluster, until the others have answered.
+    """Return the guard that keeps a node with an empty directory from bootstrapping a second cluster.
 
-    Returns None if the directory isn't empty, or if the node is the only founder and needn't wait for calls.
+    Returns None if the directory is not empty, or if the node is the only initial voter and need not wait for incoming
+    connections.
     """
     founders: set[NodeId] = set()
     patience_ms = listening_ms = 0.0

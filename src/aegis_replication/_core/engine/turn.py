@@ -1,4 +1,4 @@
-"""One turn of a node: events go into the engine, and its effects are carried out in the order that keeps its promises.
+"""One turn of a node: pass events to the engine, then execute its effects in a safe order.
 
 A real node and a simulated one both run this code. Their clocks, networks and disks are behind `Host`.
 """
@@ -19,7 +19,7 @@ _REQUESTS_AT_ONCE: Final = 256  # between two looks at the clock
 
 
 class Host(Protocol):
-    """What a turn acts on. Its methods are called in the order in which they stand here."""
+    """The I/O interface of a turn. The methods are called in the order of their definition."""
 
     def now_ms(self) -> float:
         """Read the node's clock."""
@@ -31,7 +31,7 @@ class Host(Protocol):
         """Speak with these nodes from now on. Those that leave were sent their last messages before."""
 
     def tell(self, effects: Effects) -> None:
-        """Tell observers and the log of changed roles, configurations and other news."""
+        """Report role changes, configuration changes and other notifications to observers and the log."""
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send (connection, packet) to clients."""

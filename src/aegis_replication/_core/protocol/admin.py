@@ -1,4 +1,4 @@
-"""Requests about the members of a group, and the answers: changes, hand-overs of leadership, leases, the members."""
+"""Administrative requests and replies: membership changes, leadership transfers, leases and the member list."""
 
 from typing import Any, Final, TypeAlias
 
@@ -29,11 +29,11 @@ from aegis_replication.errors import (
 
 
 class Members(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="members"):
-    """Ask who the members are, and how far each is."""
+    """List the members and their replication progress."""
 
 
 class Transfer(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="transfer"):
-    """Hand leadership over to `target`; None: to the most suitable other voter."""
+    """Transfer leadership to `target`, or to the most suitable other voter if `target` is None."""
 
     target: NodeId | None = None
 
@@ -45,7 +45,7 @@ class Jointly(msgspec.Struct, frozen=True, array_like=True, tag="jointly"):
 
 
 class SetLease(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="lease"):
-    """Switch on or off that the group's leader answers reads by lease."""
+    """Enable or disable lease reads on the group's leader."""
 
     is_on: bool
 

@@ -1,4 +1,4 @@
-"""Requests about the shards of a cluster, and the answers: routes for clients, and what operators see and order."""
+"""Shard management requests and replies: routes for clients, and status and commands for operators."""
 
 from typing import Any, Literal, TypeAlias
 
@@ -24,11 +24,11 @@ class Routes(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Request(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An array that begins with a tag. Each request may be repeated, and is answered with a ShardOverview."""
+    """A tagged array. Every request is idempotent and is answered with a ShardOverview."""
 
 
 class Describe(_Request, frozen=True, tag="describe"):
-    """Change nothing."""
+    """Request the overview without changing anything."""
 
 
 class SetNodeState(_Request, frozen=True, tag="node"):

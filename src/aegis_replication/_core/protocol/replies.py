@@ -14,7 +14,7 @@ Caller: TypeAlias = tuple[ConnectionNumber, int]
 """Who waits for a reply: the number of a client's connection, and the number that the client gave its request."""
 
 Reply: TypeAlias = tuple[ConnectionNumber, bytes]
-"""A packet for a client, behind the number of the connection that it goes to."""
+"""A connection number and the packet to send on that connection."""
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -136,7 +136,7 @@ FEATURES: Final = COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.v
 """The bits that this program sets in `Hello.features`."""
 
 REPORTS_ORIGIN: Final = 1 << 7
-"""In a client's `features`: it takes an origin notice. In a client port's: origin 0 means "in no cluster yet"."""
+"""From a client: it accepts a cluster id notice. From a client port: `origin` 0 means "in no cluster yet"."""
 ORIGIN_NOTICE: Final = 2**64 - 2  # the request number of the unrequested reply in which a node reports its origin
 
 
@@ -153,7 +153,7 @@ SECOND_PROCESS: Final = ": two on copies of one directory lose writes. Stop one,
 
 
 class Limits(msgspec.Struct, frozen=True, array_like=True):
-    """How large things may be, as each side says in its handshake. All follow from the limit for values."""
+    """The size limits that each side announces in its handshake. All derive from the value size limit."""
 
     key_bytes: int = 64 * 1024
     value_bytes: int = 1024 * 1024
@@ -223,7 +223,7 @@ def is_refused_as_second(hello: Hello) -> bool:
 
 
 def own_hello(cluster: str, node: NodeId, introduction: PeerInfo, limits: Limits) -> Hello:
-    """Return the handshake in which a node says `introduction` of itself."""
+    """Return a node's handshake, which carries the peer info `introduction`."""
     return Hello(
         "peer",
         PROTOCOL_SHARDED if introduction.is_sharded else PROTOCOL_LOWEST,
@@ -236,30 +236,31 @@ def own_hello(cluster: str, node: NodeId, introduction: PeerInfo, limits: Limits
 
 
 def with_peer_info(own: Hello, introduction: PeerInfo) -> Hello:
-    """Return `own` with what its node says of itself now.
+    """Return `own` updated with the node's current peer info.
 
-    The commands stay as they are: a running program reads no others, and a transport may have had no room for them.
+    The command descriptions are kept: they are constant within a process, and a transport may have omitted them for
+    lack of space.
     """
     return msgspec.structs.replace(own, **{**_hello_fields(introduction), "commands": own.commands})
 
 
 def encode_origin_notice(origin: int) -> bytes:
-    """Return the packet that reports a node's origin to a client that connected before the node knew it."""
+    """Return the packet that reports the cluster id to a client that connected before the node knew it."""
     return encode_reply(ORIGIN_NOTICE, OK, origin.to_bytes(8, "little"))
 
 
 def read_peer_info(hello: Hello) -> PeerInfo:
-    """Return what the node that sent `hello` says of itself."""
+    """Return the peer info in `hello`."""
     facts = {name: getattr(hello, name) for name in _SHARED_FIELDS}
     return PeerInfo(configuration=EntryId(hello.configuration_term, hello.configuration), **facts)
 
 
 _SHARED_FIELDS: Final = tuple(name for name in PeerInfo.__struct_fields__ if name != "configuration")
-"""The fields that Introduction and Hello have in common, under one name. An entry's id is two numbers in Hello."""
+"""The fields with the same name in PeerInfo and Hello. Hello stores an entry id as two numbers."""
 
 
 def _hello_fields(introduction: PeerInfo) -> dict[str, Any]:
-    """Return the fields of Hello that carry an introduction."""
+    """Return the fields of Hello that carry the peer info."""
     entry = introduction.configuration
     facts = {name: getattr(introduction, name) for name in _SHARED_FIELDS}
     return {**facts, "configuration": entry.index, "configuration_term": entry.term}
@@ -350,7 +351,7 @@ def encode_message(group: GroupId, message: PeerMessage) -> bytes:
 
 
 def is_bulk(message: PeerMessage) -> bool:
-    """Return whether others may overtake this message on its way: so heartbeats, votes and replies overtake entries."""
+    """Return whether the message is bulk data, which heartbeats, votes and replies may overtake."""
     if type(message) is AppendEntries:
         return bool(message.entries)
     return type(message) in (InstallSnapshot, EntryFound, Gossip)

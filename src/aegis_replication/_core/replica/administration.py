@@ -1,4 +1,4 @@
-"""Operators' requests to a leader: changes of members and hand-overs, each answered when it is done."""
+"""Membership changes and leadership transfers requested by operators. The leader replies when each completes."""
 
 from math import ceil
 
@@ -37,9 +37,9 @@ class Administration:
         self._raft = raft
         # Where the clients of each other node connect.
         self._addresses = addresses
-        # Changes of members that wait to be committed: the index of each one's entry, and who asked for it.
+        # Uncommitted membership changes: the entry index and the caller of each.
         self._changes: list[tuple[LogIndex, Caller]] = []
-        # Hand-overs that wait until the target leads, and who asked for them.
+        # Pending leadership transfers: the target and the caller of each.
         self._handovers: list[tuple[NodeId, Caller]] = []
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
         self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
@@ -64,7 +64,7 @@ class Administration:
             replies.append(reply_refused(caller, error))
 
     def _start(self, request: AdminRequest, caller: Caller, replies: Replies) -> None:
-        """Start what an operator asks for, or answer at once if it is so already."""
+        """Start the requested change, or reply immediately if it is already in effect."""
         raft = self._raft
         entry: Entry | None = None
         if isinstance(request, Transfer):

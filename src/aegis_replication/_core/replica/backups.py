@@ -1,4 +1,4 @@
-"""Clients' requests for a backup. Each waits for a snapshot that holds all that was acknowledged before it came."""
+"""Backup requests. Each waits for a snapshot that includes all writes acknowledged before the request."""
 
 from typing import Final
 
@@ -25,10 +25,10 @@ class Backups:
         self.waiting: list[tuple[LogIndex, Caller]] = []
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
-        """Let a request wait for a snapshot, or refuse it.
+        """Queue a request until a snapshot is ready, or refuse it.
 
-        It appends an empty entry. Once that is committed, it is certain that this replica led when the request came,
-        and a snapshot that holds it holds all that was acknowledged before.
+        The request appends a no-op. Committing that entry proves that this replica was the leader when the request
+        arrived, so a snapshot that includes the entry includes all previously acknowledged writes.
         """
         if len(self.waiting) >= WAITING_MAX:
             what = f"{WAITING_MAX} requests for a backup wait already: ask again later"
@@ -54,7 +54,7 @@ class Backups:
         return any(wanted <= applied for wanted, _ in self.waiting)
 
     def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
-        """Refuse all requests, as a snapshot could not be saved. `full` says why if the disk has no room, else ""."""
+        """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise ""."""
         for _, caller in self.waiting:
             if full:
                 detail = ("DiskFull", f"the leader can't write a snapshot: {full}")

@@ -105,10 +105,10 @@ class Commands:
     # --- on the leader: into the log ---
 
     def may_propose(self) -> bool:
-        """Whether the next entry may be proposed now. Until then commands gather, and the entry gets larger.
+        """Whether the next entry may be proposed now. Until then, commands accumulate into a larger batch.
 
-        With quick networks and disks, one entry at a time costs the least work per command, and a command waits for
-        less than a commit takes. Where commits take long, two entries may be on their way at once.
+        With a fast network and disk, one entry at a time is cheapest per command, and a command waits for less than one
+        commit. If commits are slow, two entries may be in flight.
         """
         if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
             return False  # commands gather for as long as a flush, a pause, a hand-over or a split takes
@@ -212,9 +212,9 @@ class Commands:
             effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in waiting.callers)
 
     def halt(self, error: IncompatibleVersion) -> None:
-        """Apply nothing more: leaving out a command that this program can't read would make the replicas differ.
+        """Stop applying entries, because skipping an unreadable command would make the replicas diverge.
 
-        The log goes on, and another node leads. If there is no other member, raises `error`.
+        Log replication continues under another leader. If there is no other member, raises `error`.
         """
         if self._raft.configuration.members <= {self._raft.node}:
             raise error
@@ -231,6 +231,6 @@ class Commands:
             self.unfinished_entry = None
 
     def go_on_from(self, index: LogIndex) -> None:
-        """Apply the entries behind `index` from now on: the machine shows the state of a snapshot taken there."""
+        """Resume applying after `index`, where the machine's newly loaded snapshot ends."""
         self.applied, self.unfinished_entry = index, None
         self.halted = ""  # a command that this program couldn't read lies before the snapshot

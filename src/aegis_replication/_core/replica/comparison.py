@@ -1,11 +1,11 @@
-"""Comparison of the replicas of a group while they run, to find one whose state differs from that of the rest.
+"""Online detection of replicas whose state has diverged from the rest of their group.
 
-Replicas are equal because each carries out the same commands in the same order. A command that depends on more than the
-state and its arguments, or a bit that turns in memory, changes one replica alone, and nothing else would notice.
+Replicas are equal because they apply the same commands in the same order. A nondeterministic command or a bit flip in
+memory changes only one replica, and would otherwise go undetected.
 
-Every few seconds the leader names the last entry of its log. A replica that has applied exactly that entry takes a copy
-of its state, as for a snapshot, digests it piece by piece between turns, and answers with the digest. One that has gone
-past the entry says so, and takes part the next time. The leader compares, and tells all replicas which of them differ.
+Every few seconds the leader announces its last log index. A replica that has applied exactly that entry freezes its
+state, hashes it incrementally between turns, and replies with the digest. A replica that is already past the entry
+reports this and skips the round. The leader compares the digests and tells all replicas which ones differ.
 """
 
 from collections import Counter
@@ -28,7 +28,7 @@ SHARE: Final = 100
 """The pause between two comparisons is this many times as long as the leader's digest took: they cost 1 % at most."""
 
 PATIENCE: Final = 6
-"""How long the others may take to answer: this many usual pauses, or leader's digests if those take longer."""
+"""The reply timeout, as a multiple of the comparison interval or the leader's hashing time, whichever is longer."""
 
 TURN_BYTES: Final = 128 * 1024
 TURN_PIECES: Final = 200
@@ -83,7 +83,7 @@ class StateComparison:
         return index == self._wanted and self._pieces is None
 
     def is_at_work(self, applied: LogIndex) -> bool:
-        """Whether there is work for another turn at once, the machine being at entry `applied`."""
+        """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
         return self._pieces is not None or 0 < self._wanted <= applied
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:

@@ -1,4 +1,4 @@
-"""Effects: what the engine asks its host to do, as one batch of values each time the host is ready for it."""
+"""Effects: the actions that the engine requests from its host, one batch at a time."""
 
 from collections.abc import Iterator
 from typing import TypeAlias
@@ -63,7 +63,7 @@ SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapsho
 
 
 class RoleChanged(msgspec.Struct, frozen=True, gc=False):
-    """A replica changed its role, term or leader, or `why` tells other news of it. The host logs it as one line."""
+    """A change of role, term or leader, or another notification in `why`. The host logs it as one line."""
 
     group: GroupId
     term: int
@@ -94,10 +94,9 @@ class LeasedReplies(msgspec.Struct, frozen=True):
 
 
 class Effects(msgspec.Struct):
-    """What is to be done after one turn.
+    """The actions that the host must perform after one turn.
 
-    Messages may leave at once: none of them says anything about the disk that isn't durable yet. One flush serves all
-    writes.
+    Messages may be sent immediately, because none depends on unflushed data. One flush covers all writes.
     """
 
     messages: list[tuple[NodeId, GroupId, PeerMessage]]

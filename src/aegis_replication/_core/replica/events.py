@@ -1,4 +1,4 @@
-"""Events: all that a host tells the engine, as values named for what has happened."""
+"""Events: the inputs that a host passes to the engine."""
 
 from collections.abc import Iterable
 from typing import TypeAlias
@@ -44,7 +44,7 @@ class Persisted(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerRefused(msgspec.Struct, frozen=True, gc=False):
-    """A peer refused a connection: it said who it is, and that it doesn't speak with this node."""
+    """A peer identified itself and refused the connection."""
 
     peer: NodeId
     introduction: PeerInfo
@@ -57,18 +57,18 @@ class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerConnected(msgspec.Struct, frozen=True, gc=False):
-    """A connection to or from a peer is up. `introduction` is what the peer says of itself."""
+    """A connection to or from a peer is established. `introduction` is the peer info from its handshake."""
 
     peer: NodeId
     introduction: PeerInfo = PeerInfo()
 
 
 class LeavingSoon(msgspec.Struct, frozen=True, gc=False):
-    """The node is about to stop, and hands over the groups that it leads."""
+    """The node is about to stop, and transfers leadership of the groups that it leads."""
 
 
 class DiskSpaceChanged(msgspec.Struct, frozen=True, gc=False):
-    """The disk is full, or has room again."""
+    """The disk is full, or has free space again."""
 
     room_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
     why: str = ""  # what clients are told whose writes are refused

@@ -1,4 +1,4 @@
-"""Commands that wait for their entry, and the bounds on how much a leader takes."""
+"""The queue of commands waiting to be proposed, with the leader's backpressure limits."""
 
 from typing import Final
 
@@ -8,7 +8,7 @@ from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.spec import ReplicaLimits
 
 _UNMEASURED: Final = -1
-"""Less than any size, so that the next command has the room measured."""
+"""Less than any size, so that the next command triggers a capacity check."""
 
 
 class Intake:
@@ -29,13 +29,13 @@ class Intake:
         self.size_bytes = 0
         # How many commands have no answer yet: those here, and those in entries.
         self.taken = 0
-        # How many commands were refused since this replica started because too much was under way.
+        # The number of commands rejected by backpressure since this replica started.
         self.refused = 0
         # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
         self._full_bytes = _UNMEASURED
 
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
-        """Keep a command for the next entry, and return "". If too much is under way, return the reason instead."""
+        """Queue a command for the next entry and return "". If backpressure rejects it, return the reason."""
         if self.taken >= self._limits.waiting_commands:
             return self._refuse(f"{self.taken:,} commands wait already")
         size_bytes = self.size_bytes + len(command)
@@ -53,13 +53,13 @@ class Intake:
         return f"{reason}: send again later"
 
     def forget_room(self) -> None:
-        """Measure the room anew for the next command: entries may have been committed or applied meanwhile."""
+        """Discard the cached capacity, since entries may have been committed or applied."""
         self._full_bytes = _UNMEASURED
 
     def _shortage(self, size_bytes: int, applied: LogIndex) -> str:
-        """Measure the room; returns "" if a command of `size_bytes` fits, else what there is too much of.
+        """Recompute the capacity. Return "" if a command of `size_bytes` fits, otherwise the limit that it exceeds.
 
-        A command that is larger than all the room fits if nothing else is under way.
+        A command larger than the total capacity is accepted if nothing else is pending.
         """
         log, config = self._raft.log, self._raft.config
         uncommitted = log.uncommitted_bytes + self.size_bytes

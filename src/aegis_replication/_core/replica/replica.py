@@ -187,7 +187,7 @@ class Replica:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the newest snapshot and the log behind it; while a leader's snapshot arrives, those received."""
+        """The size of the newest snapshot plus the log after it, or the bytes received of an incoming snapshot."""
         log, newest = self.raft.log, self.snapshots.newest
         log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
         return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
@@ -257,7 +257,7 @@ class Replica:
             self.raft.step(source, message)
 
     def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
-        """Note what `node`, perhaps this one, says of itself."""
+        """Record the peer info of `node`, which may be this node."""
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
         if node != self.node and node in self.raft.configuration.members:
@@ -265,7 +265,7 @@ class Replica:
             self._compare_machines()
 
     def _compare_machines(self) -> None:
-        """Leave it to others to lead while most of them replicate another machine than this node."""
+        """Decline leadership while most members replicate a different state machine than this node."""
         mistake = self.programs.find_own_mistake()
         if mistake and not self._is_mistaken:
             self.raft.halt(mistake, since="replicates another state machine than most members")
@@ -284,7 +284,7 @@ class Replica:
             effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
 
     def hand_over(self) -> None:
-        """Hand leadership over to another replica, if this one leads and another can."""
+        """Start a leadership transfer if this replica leads and another one is eligible."""
         if self.raft.is_leader:
             try:
                 self.raft.transfer()
@@ -292,9 +292,9 @@ class Replica:
                 pass  # no other can lead now; the others elect a leader when this node is gone
 
     def on_room_changed(self, room_bytes: int | None, why: str, effects: Effects) -> None:
-        """Note that this node's disk is full, for the reason `why`, or that it has room again (`room_bytes` is None).
+        """Record that the disk is full because of `why`, or has free space again (`room_bytes` is None).
 
-        When it gets full, commands that are in no entry yet are refused, and a snapshot makes room in the log.
+        When the disk fills up, commands not yet proposed are refused, and a snapshot is taken to compact the log.
         """
         self.raft.on_room_changed(room_bytes)
         was_full, self.full = bool(self.full), "" if room_bytes is None else why
@@ -475,7 +475,7 @@ class Replica:
         self._led_term = raft.term if raft.is_leader else 0
 
     def _give_up(self, effects: Effects) -> None:
-        """Answer all callers that wait for this replica as leader. What becomes of their requests, another decides."""
+        """Reply to all callers that wait for this replica as leader. The next leader determines the outcomes."""
         replies = effects.replies
         redirected = [caller for each in reversed(self._services.values()) for caller in each.fail_pending(replies)]
         self._pending_kinds.clear()

@@ -1,4 +1,4 @@
-"""Machines take the state of a snapshot: a leader's, or the one on the node's disk when it starts."""
+"""Loading a snapshot into a state machine, either from the leader or from the local disk at startup."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -14,7 +14,7 @@ _PIECES_AT_START: Final = 8
 
 
 class Restoring:
-    """A machine on its way to the state of a snapshot. It shows its former state until the last step."""
+    """A snapshot load in progress. The machine keeps its previous state until the last step."""
 
     __slots__ = ("_steps", "_taken_bytes", "_total_bytes", "index", "installed")
 
@@ -60,7 +60,7 @@ class Restoring:
 
 
 class MachineStart(NamedTuple):
-    """Where a machine stands when its replica starts."""
+    """The position of a state machine when its replica starts."""
 
     position: EntryId  # the last entry whose effect it shows, once `restoring` is done; NOTHING: none
     restoring: Restoring | None = None  # the snapshot that it is still loading; None: its state is complete

@@ -1,4 +1,4 @@
-"""Snapshots of one replica: when one is taken, how it gets to followers, and how a leader's becomes the state."""
+"""The snapshot life cycle of one replica: creation, transfer to followers and installation."""
 
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import InstallSnapshot
@@ -17,7 +17,7 @@ from aegis_replication.state_machine.base import Machine
 
 
 class SnapshotFlow:
-    """What one replica does with snapshots: takes its own, sends them as leader, and loads those that it is sent."""
+    """Takes a replica's snapshots, sends them to followers, and loads those received from a leader."""
 
     __slots__ = (
         "_commands",
@@ -54,7 +54,7 @@ class SnapshotFlow:
         self.least_index = 0
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
         self.received_bytes = 0
-        # How long a transfer may stand still, its connection lost perhaps, and still keep the snapshot that it sends.
+        # How long a stalled transfer, for example after a lost connection, keeps its snapshot from being replaced.
         self._patience_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
 
     @property

@@ -1,4 +1,4 @@
-"""When a snapshot is due, and how much of the log before it is kept (Raft §7)."""
+"""The policy for snapshot frequency and log retention (Raft §7)."""
 
 from typing import Final
 
@@ -47,6 +47,6 @@ def first_to_keep(raft: Raft, index: LogIndex) -> LogIndex:
 
 
 def _heard_matches(raft: Raft) -> dict[NodeId, LogIndex]:
-    """Return how far the log of each follower matches that answered this leader lately; {} if this is no leader."""
+    """Return the match index of each recently active follower, or {} if this replica is not the leader."""
     role = raft.current_role
     return role.replication.heard_matches() if isinstance(role, Leader) else {}

@@ -1,4 +1,4 @@
-"""Snapshots on their way to followers, in chunks: a few at once, no faster than allowed, and resumed after a break.
+"""Chunked snapshot transfer to followers: windowed, rate-limited and resumable.
 
 A follower answers each chunk with the offset that it wants next, and so acknowledges all bytes before it. A leader
 relies on nothing else to know where a transfer stands. After a lost connection, or on a new leader, the answer to the
@@ -22,11 +22,11 @@ _BURST_MS: Final = 50.0
 _CHUNK_BYTES_MIN: Final = 256
 
 _FALLS_MAX: Final = 3
-"""How often a transfer may go back without getting further. After that it rests until Raft asks for it again."""
+"""The maximum number of rewinds without progress. The transfer then pauses until Raft requests it again."""
 
 
 class Pace:
-    """Bounds how fast a node sends snapshots, all groups and followers together."""
+    """The rate limiter for all snapshot transfers of a node."""
 
     __slots__ = ("_bytes_per_ms", "_waiting", "ready_ms")
 

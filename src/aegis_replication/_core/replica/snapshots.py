@@ -1,4 +1,4 @@
-"""What a replica knows of the snapshots on its own disk, and how much it applied since the last one."""
+"""Bookkeeping of a replica's local snapshots and of the entries applied since the last one."""
 
 from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft

@@ -1,4 +1,4 @@
-"""What a replica starts from, and the limits on what it does at once."""
+"""The initial state and resource limits of a replica."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,7 @@ from aegis_replication.state_machine.base import Machine
 
 
 class ReplicaLimits(msgspec.Struct, frozen=True):
-    """How much of each kind may wait, and how much is done in one turn. RaftConfig bounds the bytes of commands."""
+    """Limits on queue sizes and on work per turn. RaftConfig limits the total bytes of commands."""
 
     frame_bytes: int = 1024 * 1024  # of commands in one entry; a larger command has an entry of its own
     frame_commands: int = 4096  # in one entry
@@ -27,7 +27,7 @@ class ReplicaLimits(msgspec.Struct, frozen=True):
 
 
 class GroupSpec(msgspec.Struct):
-    """What a replica starts from."""
+    """The settings and recovered state that a replica starts from."""
 
     config: RaftConfig
     machine: Machine

@@ -1,17 +1,17 @@
-"""The time in entries' stamps. Machines know no other clock, so it must go on whatever happens to the wall clock."""
+"""Entry timestamps. They are a state machine's only clock, so they must advance even if the wall clock jumps."""
 
 from typing import Final
 
 from aegis_replication.events import ClockLeapt
 
 LEAP_MS: Final = 1_000.0
-"""If the wall clock moves this much against the monotonic clock between two looks, somebody has set it."""
+"""A change this large in the offset between the wall clock and the monotonic clock counts as a clock jump."""
 
 PATIENCE_MS: Final = 60_000.0
-"""A leap of the wall clock that lasts this long is taken for a correction, and stamps follow it."""
+"""A wall clock jump that persists this long is treated as a correction, and timestamps follow it."""
 
 SLOWED: Final = 0.9
-"""How fast stamps go on while they are ahead of the wall clock: slower than time, but never still."""
+"""The rate, relative to real time, at which timestamps advance while they are ahead of the wall clock."""
 
 
 class SteadyWallClock:

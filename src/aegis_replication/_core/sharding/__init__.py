@@ -1,1 +1,1 @@
-"""The engine of a sharded cluster: the catalog says where each shard should be, and its own leader makes it so."""
+"""The engine of a sharded cluster. The catalog stores placements, and each shard's leader reconciles its members."""

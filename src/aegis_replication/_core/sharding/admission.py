@@ -1,4 +1,4 @@
-"""Whether a command belongs to the shard that it was sent to: by its keys, and by the other shards that it names."""
+"""Admission checks: a command's keys and shard references must match the shard that receives it."""
 
 from typing import Any, Final
 
@@ -30,7 +30,7 @@ def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Ca
 
 
 def _check_transaction(command: Any, place: tuple[GroupId, SessionId, int]) -> None:
-    """Raise InvalidCommand if a command, sent to this shard, session and sequence, could not be settled rightly."""
+    """Raise InvalidCommand if a command with this shard, session and sequence could not be resolved correctly."""
     shard, session, _ = place
     if isinstance(command, Prepare):
         if not session or primary_of(command.transaction) <= shard:

@@ -1,7 +1,7 @@
-"""Gathering: a busy leader of several shards lets small commands wait for a few milliseconds.
+"""Command batching: a busy leader of several shards delays small commands by a few milliseconds.
 
-An entry costs about as much as thirty small commands, however little is in it. Commands that are spread over many
-shards make small entries. Gathered, they make fewer ones, which all share one flush and one write to each peer.
+The fixed cost of an entry equals that of about thirty small commands, and commands spread over many shards produce
+small entries. Batching produces fewer entries, which share one flush and one write to each peer.
 """
 
 from collections.abc import Iterable

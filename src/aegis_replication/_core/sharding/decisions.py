@@ -1,4 +1,4 @@
-"""What the manager decides, as pure functions: from a catalog and the nodes' reports to the next catalog."""
+"""The manager's decisions, as pure functions from a catalog and the node reports to the next catalog."""
 
 from typing import Final
 

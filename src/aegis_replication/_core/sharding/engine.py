@@ -40,7 +40,7 @@ from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import Report, Settle
 
 _PAUSE_PERIODS: Final = 10
-"""For how many periods a freed shard stays away, and a leader waits before it tries again to hand a shard over."""
+"""The number of periods before a freed shard may reopen, and before a leadership transfer is retried."""
 
 _CLUSTER_KINDS: Final = wire.routed_to("home", "sharding")
 _GATHERED_MAX: Final = 512
@@ -97,9 +97,9 @@ class ShardedEngine(ReplicationEngine):
         self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
         self.manager = Manager(self.home, options.founding)
         self._requests = ShardRequests(self.home, self.manager)
-        # What each peer said of itself when it connected last, as shards are told it.
+        # The latest peer info of each peer, in the form passed to shards.
         self._introductions: dict[NodeId, PeerInfo] = {}
-        # By shard: when this node may try again to hand it over to its wanted leader.
+        # By shard: the earliest time to retry a leadership transfer to the preferred leader.
         self._handover_ms: dict[GroupId, float] = {}
         self._settler = Resolver(self.home, self.replicas, self._replica, self._saved, random)
         self.backups = ShardBackups(self.replicas, self._replica, self._saved)
@@ -131,7 +131,7 @@ class ShardedEngine(ReplicationEngine):
         )
 
     def take_effects(self) -> Effects:
-        """Pass on gathered commands and settle transactions when due; return all that the host is to do now."""
+        """Dispatch batched commands and resolve transactions if due, then return the pending effects."""
         if self.now_ms >= self._gathering.due_ms:
             self._take_gathered()
         if self.now_ms >= self._settler.due_ms:
@@ -144,7 +144,7 @@ class ShardedEngine(ReplicationEngine):
         return effects
 
     def _take_gathered(self) -> None:
-        """Give the gathered commands to their shards."""
+        """Dispatch the batched commands to their shards."""
         for event in self._gathering.take():
             self._requests.on_shard_request(event, self._replica(event.group), self._effects)
         self._gathering.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
@@ -188,7 +188,7 @@ class ShardedEngine(ReplicationEngine):
         return row is not None and row.incarnation == self._own_introduction.incarnation
 
     def _follow_catalog(self, effects: Effects) -> None:
-        """Free the replicas that have moved away, open those that are wanted here, and steer those that lead."""
+        """Free replicas that have moved away, open those placed on this node, and reconcile those that lead."""
         self.freeing.end_pauses(self.now_ms)
         if not self._is_named():
             return
@@ -265,7 +265,7 @@ class ShardedEngine(ReplicationEngine):
             self._replica(CATALOG_GROUP)
 
     def _on_received(self, event: Received) -> None:
-        """Give a report to the manager, a Settle to the settler, and another message to the replica of its group."""
+        """Dispatch a report to the manager, a Settle to the resolver, and any other message to its replica."""
         source, message, replica = event.source, event.message, self._replica(event.group)
         if isinstance(message, Report):
             self.manager.on_report(source, message)
@@ -319,17 +319,17 @@ class ShardedEngine(ReplicationEngine):
         self.freeing.on_dropped(event.group, self.now_ms)
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
-        """Remember what the peer says of itself, and tell all replicas."""
+        """Store the peer's info and pass it to all replicas."""
         self._introductions[event.peer] = shard_introduction(event.introduction)
         super()._on_peer_connected(event)
 
     def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
-        """Tell one replica what a peer says of itself. The commands that it names are those of shards."""
+        """Pass a peer's info to one replica. The command descriptions in it apply only to shards."""
         told = replace(introduction, commands=b"") if replica is self.home else self._introductions[peer]
         replica.on_introduction(peer, told)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
-        """Hand over all groups, and take none back."""
+        """Transfer leadership of all groups, and decline transfers to this node."""
         self._is_leaving = True
         super()._on_leaving_soon(event)
 

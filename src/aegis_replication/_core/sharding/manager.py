@@ -180,7 +180,7 @@ class Manager:
         return True
 
     def _change_members(self) -> bool:
-        """Begin a change of the catalog's own members, or hand over if this node is drained. True if either began."""
+        """Start a catalog membership change, or a leadership transfer if drained. Return whether one started."""
         raft, catalog = self._home.raft, self._catalog
         if catalog.nodes[raft.node].state != "up":
             for node in raft.configuration.voters:

@@ -1,4 +1,4 @@
-"""What the catalog's leader knows of the nodes: their last reports, and for how long each has been silent."""
+"""The catalog leader's view of the nodes: the latest report of each, and its age."""
 
 from collections.abc import Collection
 from typing import Final

@@ -1,4 +1,4 @@
-"""What operators are shown of a sharded cluster, made from the catalog and the nodes' reports."""
+"""The operator's overview of a sharded cluster, built from the catalog and the node reports."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -53,7 +53,7 @@ def _copying(moves: Sequence[Move], catalog: Catalog) -> Iterator[Move]:
 
 
 def _shard_row(placement: Placement, survey: NodeReports) -> ShardRow:
-    """Return the row of one shard, with the figures of its leader, or else of any copy."""
+    """Return the row of one shard, with the metrics of its leader or, without a leader, of any replica."""
     shard, leader, copies = placement.shard, survey.leader(placement), survey.copies(placement)
     told = survey.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
     return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)

@@ -1,6 +1,6 @@
-"""What the leader of a shard does to reach the shard's placement: one change of members after the other.
+"""Reconciliation: a shard's leader converges on the shard's placement, one membership change at a time.
 
-It remembers nothing. After a crash the next leader compares its log with the catalog again.
+Reconciliation is stateless. After a crash, the next leader compares its log with the catalog again.
 """
 
 from contextlib import suppress
@@ -33,7 +33,7 @@ def reconcile(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
 
 
 def is_outdated(placement: Placement, configuration: Configuration) -> bool:
-    """Whether the shard's log knows a later placement. Steering by this one could add a replica that is being freed."""
+    """Whether the shard's log has a newer placement. Using the old one could add a replica that is being freed."""
     return placement.version < configuration.placement
 
 
@@ -74,7 +74,7 @@ def has_settled(raft: Raft, placement: Placement) -> bool:
 
 
 def hand_to_wanted_leader(raft: Raft, catalog: Catalog) -> bool:
-    """Begin to hand over to the node that should lead, if that has caught up. Returns whether it began.
+    """Start a leadership transfer to the preferred leader if it has caught up. Return whether one started.
 
     A node that is drained or leaves takes any voter that is up, and waits for no move.
     """

@@ -60,7 +60,7 @@ class ShardReplica(Replica):
 
     @property
     def may_steer(self) -> bool:
-        """Whether this replica leads, and no split is under way: the members at a split found the new shard."""
+        """Whether this replica leads and no split is in progress. The members at a split bootstrap the new shard."""
         is_known = self._splitter is not None and self._splitter.term == self.raft.term
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
 

@@ -1,4 +1,4 @@
-"""The leaders of shards settle the transactions that their clients have left unsettled."""
+"""Resolution of abandoned transactions by the shard leaders."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import inf
@@ -21,22 +21,22 @@ from aegis_replication.shard.reports import Settle
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 CHECK_MS: Final = 100.0
-"""The time between two looks at a node's unsettled transactions. What is overdue is sent anew at each look."""
+"""The interval between scans of a node's unresolved transactions. Each scan resends the overdue steps."""
 
 GRACE_MS: Final = 500.0
-"""How much longer than its patience a transaction is left to its client while nobody waits for it."""
+"""The extra time after its timeout that a transaction is left to its client, if no request waits for it."""
 
 PENDING_MAX: Final = 1_024
-"""How many settling commands may be under way in a node's logs. Further ones are dropped, and come again."""
+"""The maximum number of resolution commands in flight on a node. Further ones are dropped and retried."""
 
 _CONNECTION: Final = -(2**62)
-"""Stands for the settler where a request names the connection of its client."""
+"""The connection number that identifies the resolver's own requests."""
 
 _SETTLING: Final = msgspec.msgpack.Decoder(Resolution)
 
 
 class Resolver:
-    """Begins to settle what is overdue in the shards that one node leads, and passes each next step on.
+    """Resolves overdue transactions in the shards that one node leads, and forwards the follow-up steps.
 
     Steps travel between nodes as Settle messages, which are never answered. `touch` returns the node's replica of a
     shard, if it has one, and has the engine collect from it.
@@ -59,7 +59,7 @@ class Resolver:
         self._number = 0
 
     def watch(self, replicas: Iterable[Replica], now_ms: float) -> None:
-        """Plan the next look if any of `replicas` holds an unsettled transaction."""
+        """Schedule the next scan if any of `replicas` holds an unresolved transaction."""
         if self.due_ms == inf:
             for replica in replicas:
                 if (waits := replica.waits) and (waits.intents.prepared or waits.intents.records):
@@ -67,7 +67,7 @@ class Resolver:
                     waits.note_ages(now_ms)
 
     def look(self, now_ms: float, effects: Effects) -> None:
-        """Note the ages of all unsettled transactions, and send the first step for those that are overdue."""
+        """Update the ages of all unresolved transactions, and send the first step for those that are overdue."""
         steps: list[resolution.Step] = []
         self.due_ms = inf
         for shard, replica in self._replicas.items():
@@ -129,7 +129,7 @@ class Resolver:
 
 
 def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:
-    """Yield the first step for each transaction of a shard whose client has had its time."""
+    """Yield the first resolution step for each transaction of a shard that has timed out."""
     awaited = {waiter.holder for waiter in waits.waiters}
     for transaction, intent in waits.intents.prepared.items():
         grace_ms = 0.0 if transaction in awaited else GRACE_MS

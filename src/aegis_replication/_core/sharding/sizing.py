@@ -1,4 +1,4 @@
-"""Weighing a shard: how many bytes its keys and values have, and which token divides them most evenly."""
+"""Shard sizing: the total bytes of keys and values, and the token that divides them most evenly."""
 
 from collections import Counter
 from typing import Final
@@ -10,7 +10,7 @@ _TURN_KEYS: Final = 4_000
 
 
 class Sizing:
-    """One pass over a shard's keys, a few thousand in each turn. Writes go on, so its figures are estimates."""
+    """One pass over a shard's keys, a few thousand per turn. Writes continue, so the results are estimates."""
 
     __slots__ = ("_runs", "_strategy", "_weights", "is_done", "middle", "order", "size_bytes", "smaller_bytes")
 
@@ -26,7 +26,7 @@ class Sizing:
         self.smaller_bytes = 0
 
     def advance(self) -> None:
-        """Weigh the next keys, and find the middle after the last."""
+        """Measure the next keys. After the last key, compute the split point."""
         left = _TURN_KEYS
         for key, count, size_bytes in self._runs:
             self._weights[split_token(self._strategy, key)] += size_bytes
@@ -40,5 +40,5 @@ class Sizing:
         self._weights.clear()
 
     def is_oversized(self, split_bytes: int) -> bool:
-        """Whether the shard is too large, and a split would take off more than crumbs beside one large value or tag."""
+        """Whether the shard exceeds `split_bytes` and a split's smaller part would reach a quarter of that limit."""
         return 0 < split_bytes < self.size_bytes and 4 * self.smaller_bytes >= split_bytes

@@ -86,5 +86,5 @@ def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
 
 
 def shard_introduction(introduction: PeerInfo) -> PeerInfo:
-    """Return what shards are told of a node. The catalog names their leaders, so only priority 0 counts."""
+    """Return the peer info passed to shards. The catalog chooses their leaders, so only priority 0 matters."""
     return replace(introduction, peer_address="", configuration=NOTHING, priority=min(introduction.priority, 1))

@@ -1,4 +1,4 @@
-"""A shard leader's steps in a split: it weighs the shard, splits it on order, and releases the part."""
+"""A shard leader's steps in a split: measure the shard, split it on request, and release the split-off keys."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ from aegis_replication.shard.catalog import Catalog, SplitOrder
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 _REWEIGH_SHARE: Final = 8
-"""A shard is weighed again only after `split_bytes` divided by this were written to it."""
+"""A shard is measured again only after `split_bytes` divided by this number of bytes have been written."""
 
 
 class Splitter:
@@ -60,12 +60,12 @@ class Splitter:
         at = order.at or (self._weighing.middle if self._weighing else None)
         if at is None:
             return False
-        # Behind a lock that is stuck, other transactions would be held up for as long as its anchor is down.
+        # If a lock is stuck, draining would block other transactions for as long as its primary shard is down.
         self.is_draining = replica.waits is not None and replica.waits.oldest_lock()[1] < STUCK_MS
         return not state.intents.prepared and self._propose(Split(catalog.sharding.strategy, at))
 
     def _weigh(self, order: SplitOrder | None, catalog: Catalog) -> bool:
-        """Weigh more keys if an order needs the middle or the shard may be too large; returns whether it did."""
+        """Measure more keys if a split point is needed or the shard may be too large. Return whether any work ran."""
         replica, weighing, limit = self._replica, self._weighing, catalog.sharding.split_bytes
         self._written_bytes += replica.raft.log.bytes_between(self._counted, replica.applied)
         self._counted = replica.applied
