@@ -32,7 +32,7 @@ class _ObjectRequest(msgspec.Struct, array_like=True):
 _OBJECT_REQUEST: Final = msgspec.msgpack.Decoder(_ObjectRequest)
 
 
-class Objection(NamedTuple):
+class Denial(NamedTuple):
     """The reply to a request that fails authorization."""
 
     status: int
@@ -61,7 +61,7 @@ class Permissions:
         self._has_keys = has_keys
         self._head_bytes = wire.GENERATION.size if is_sharded else 0
 
-    def check(self, rights: Rights, kind: int, body: bytes) -> Objection | None:
+    def check(self, rights: Rights, kind: int, body: bytes) -> Denial | None:
         """Return the denial of a user's request, or None if the request is allowed."""
         if rights.is_cluster_admin:
             return None
@@ -100,7 +100,7 @@ class Permissions:
             return "" if change is None and rights.admin.prefixes else _ADMIN
         return "" if is_description(kind, body) else _ADMIN
 
-    def _check_command(self, rights: Rights, body: bytes) -> Objection | None:
+    def _check_command(self, rights: Rights, body: bytes) -> Denial | None:
         """Check a command's keys, session and transactions, and return the denial if there is one."""
         if not self._has_keys:
             session, sequence, _, _ = _OWN_COMMAND.decode(body)
@@ -131,17 +131,17 @@ def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:
     return ""
 
 
-def _check_session(rights: Rights, session: bytes, sequence: int) -> Objection | None:
+def _check_session(rights: Rights, session: bytes, sequence: int) -> Denial | None:
     """Return a denial if the session is not the user's own. The client then opens a new session."""
     if not session or session.startswith(rights.session_prefix):
         return None
     if sequence:
-        return Objection(wire.SESSION_EXPIRED, f"this is no session of user {rights.user}: open a new one", False)
+        return Denial(wire.SESSION_EXPIRED, f"this is no session of user {rights.user}: open a new one", False)
     why = f"sessions of user {rights.user} begin with {rights.session_prefix.hex()}: open such a one"
-    return Objection(wire.DENIED, (why, rights.session_prefix), False)
+    return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 
-def _check_transactions(rights: Rights, command: Any) -> Objection | None:
+def _check_transactions(rights: Rights, command: Any) -> Denial | None:
     """Return a denial if a two-phase commit command refers to another user's transaction."""
 
     def is_own(transaction: bytes) -> bool:
@@ -149,17 +149,17 @@ def _check_transactions(rights: Rights, command: Any) -> Objection | None:
         return place_of(transaction)[1].startswith(rights.session_prefix)
 
     if isinstance(command, Prepare | Commit) and not is_own(command.transaction):
-        return Objection(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
+        return Denial(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
     if isinstance(command, Resolution) and not all(is_own(transaction) for transaction, _ in command.items):
         return _denied(rights, f"{_ADMIN}, which settling the transactions of others needs")
     return None
 
 
-def _denied(rights: Rights, role: str) -> Objection:
+def _denied(rights: Rights, role: str) -> Denial:
     """Return the denial for a user who lacks `role`."""
     if isinstance(rights, NodeRights):
-        return Objection(wire.DENIED, (rights.explain_denial(), b""))
-    return Objection(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))
+        return Denial(wire.DENIED, (rights.explain_denial(), b""))
+    return Denial(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))
 
 
 def _shown(key: bytes) -> str:

@@ -55,7 +55,7 @@ class ReplicationEngine:
         "_effects",
         "_handlers",
         "_others_due_ms",
-        "_own_introduction",
+        "_own_peer_info",
         "_pace",
         "_random",
         "_refusers",
@@ -81,7 +81,7 @@ class ReplicationEngine:
         self.now_ms = now_ms
         # Where the clients of each peer connect, as it said last.
         self.addresses: dict[NodeId, str] = {}
-        self.founding = _founding(node, groups, now_ms)
+        self.founding = _bootstrap_guard(node, groups, now_ms)
         self._random = random
         self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
         self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
@@ -94,7 +94,7 @@ class ReplicationEngine:
         # The cluster id according to the home group, or 0 if unknown. Once set, it never changes.
         self.origin = self.home.raft.origin
         # This node's peer info at startup, which is the same in all groups.
-        self._own_introduction = next(iter(groups.values())).introduction
+        self._own_peer_info = next(iter(groups.values())).introduction
         # The peer addresses and own peer info last reported to the host.
         self._told: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
         # Made when the node first meets an object, from a seed that the host draws anew for each process.
@@ -116,7 +116,7 @@ class ReplicationEngine:
             PeerDisconnected: self._on_peer_disconnected,
             PeerConnected: self._on_peer_connected,
             LeavingSoon: self._on_leaving_soon,
-            DiskSpaceChanged: self._on_room_changed,
+            DiskSpaceChanged: self._on_disk_space_changed,
             SnapshotSaved: self._on_snapshot_saved,
             SnapshotFailed: self._on_snapshot_failed,
             ChunkRead: self._on_chunk_read,
@@ -264,9 +264,11 @@ class ReplicationEngine:
 
     def _sharding_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
-        own = self._own_introduction
-        is_founding = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
-        if own.is_sharded == introduction.is_sharded and not (is_founding and own.sharding != introduction.sharding):
+        own = self._own_peer_info
+        is_bootstrapping = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
+        if own.is_sharded == introduction.is_sharded and not (
+            is_bootstrapping and own.sharding != introduction.sharding
+        ):
             return None
         theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (introduction, own))
         return PeerRefusal(
@@ -283,7 +285,7 @@ class ReplicationEngine:
     def introduction(self) -> PeerInfo:
         """The peer info that this node currently sends in handshakes."""
         return msgspec.structs.replace(
-            self._own_introduction,
+            self._own_peer_info,
             configuration=self.home.raft.configurations.newest,
             has_log=self.has_log,
             origin=self.origin,
@@ -380,9 +382,9 @@ class ReplicationEngine:
         if event.introduction.client_address:
             self.addresses[event.peer] = event.introduction.client_address
         for replica in self._all_replicas():
-            self._introduce(replica, event.peer, event.introduction)
+            self._pass_peer_info(replica, event.peer, event.introduction)
 
-    def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
+    def _pass_peer_info(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
         """Pass a peer's info to one replica."""
         replica.on_introduction(peer, introduction)
         replica.compare_python(peer, introduction.python, self._effects)
@@ -392,7 +394,7 @@ class ReplicationEngine:
         for replica in self._all_replicas():
             replica.hand_over()
 
-    def _on_room_changed(self, event: DiskSpaceChanged) -> None:
+    def _on_disk_space_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and divide the remaining space among them."""
         is_full = event.room_bytes is not None
         if is_full != any(replica.full for replica in self.replicas.values()):
@@ -422,21 +424,21 @@ class ReplicationEngine:
             replica.snapshot_flow.on_chunk_stored(event, self._effects)
 
 
-def _founding(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Bootstrap | None:
+def _bootstrap_guard(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Bootstrap | None:
     """Return the guard that keeps a node with an empty directory from bootstrapping a second cluster.
 
     Returns None if the directory is not empty, or if the node is the only initial voter and need not wait for incoming
     connections.
     """
-    founders: set[NodeId] = set()
-    patience_ms = listening_ms = 0.0
+    initial_voters: set[NodeId] = set()
+    timeout_ms = listening_ms = 0.0
     for spec in groups.values():
         if not is_unused(spec.recovered):
             return None
         if spec.bootstrap is not None:
-            founders.update(spec.bootstrap.voters)
-        patience_ms = PATIENCE * spec.config.election_timeout_max_ms
+            initial_voters.update(spec.bootstrap.voters)
+        timeout_ms = PATIENCE * spec.config.election_timeout_max_ms
         listening_ms = max(listening_ms, spec.listening_ms)
-    if founders == {node}:
+    if initial_voters == {node}:
         return Bootstrap((), now_ms + listening_ms, is_alone=True) if listening_ms else None
-    return Bootstrap(founders - {node}, now_ms + patience_ms)
+    return Bootstrap(initial_voters - {node}, now_ms + timeout_ms)

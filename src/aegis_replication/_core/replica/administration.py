@@ -31,7 +31,7 @@ Replies = list[Reply]
 class Administration:
     """The `Service` for ADMIN requests: membership changes, leadership transfers and the member list."""
 
-    __slots__ = ("_addresses", "_changes", "_handovers", "_raft", "_refused")
+    __slots__ = ("_addresses", "_changes", "_transfers", "_raft", "_refused")
 
     def __init__(self, raft: Raft, addresses: dict[NodeId, str]) -> None:
         self._raft = raft
@@ -40,7 +40,7 @@ class Administration:
         # Uncommitted membership changes: the entry index and the caller of each.
         self._changes: list[tuple[LogIndex, Caller]] = []
         # Pending leadership transfers: the target and the caller of each.
-        self._handovers: list[tuple[NodeId, Caller]] = []
+        self._transfers: list[tuple[NodeId, Caller]] = []
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
         self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
 
@@ -55,7 +55,7 @@ class Administration:
         """Take an operator's request. It is answered at once if it is refused or needs no change."""
         try:
             request = decode_admin(body)
-            if len(self._changes) + len(self._handovers) >= WAITING_MAX:
+            if len(self._changes) + len(self._transfers) >= WAITING_MAX:
                 raise ChangePending(f"{WAITING_MAX:,} requests about members wait already: ask again later")
             self._start(request, caller, replies)
         except InvalidArgument as error:
@@ -70,7 +70,7 @@ class Administration:
         if isinstance(request, Transfer):
             raft.transfer(request.target)
             if raft.leadership_transfer is not None:  # else this replica is the target
-                self._handovers.append((raft.leadership_transfer.target, caller))
+                self._transfers.append((raft.leadership_transfer.target, caller))
                 return
         elif isinstance(request, SetLease):
             entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
@@ -87,13 +87,13 @@ class Administration:
         """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
         if raft.leadership_transfer is None:
-            for target, caller in self._handovers:
+            for target, caller in self._transfers:
                 text = (
                     f"{target} did not take over: {raft.node} goes on leading. See how far {target} lags, and what its "
                     "log says"
                 )
                 replies.append(reply_refused(caller, ChangeRefused(text)))
-            self._handovers.clear()
+            self._transfers.clear()
         committed = 0 if raft.configuration.is_joint else raft.log.committed
         waiting, self._changes = self._changes, []
         for index, caller in waiting:
@@ -101,15 +101,15 @@ class Administration:
                 self._reply_members(caller, replies)
             else:
                 self._changes.append((index, caller))
-        return bool(self._changes or self._handovers)
+        return bool(self._changes or self._transfers)
 
     def fail_pending(self, replies: Replies) -> list[Caller]:
         """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
-        for target, caller in self._handovers:
+        for target, caller in self._transfers:
             replies.append(reply_with(caller, wire.OK, target))
         for _, caller in self._changes:
             replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down first"))
-        self._handovers, self._changes = [], []
+        self._transfers, self._changes = [], []
         return []
 
     # --- answers ---

@@ -230,7 +230,7 @@ class Commands:
             finish(self.unfinished_entry)  # else its transaction would stay open
             self.unfinished_entry = None
 
-    def go_on_from(self, index: LogIndex) -> None:
+    def resume_after(self, index: LogIndex) -> None:
         """Resume applying after `index`, where the machine's newly loaded snapshot ends."""
         self.applied, self.unfinished_entry = index, None
         self.halted = ""  # a command that this program couldn't read lies before the snapshot

@@ -44,7 +44,7 @@ class StateComparison:
     __slots__ = (
         "_asker",
         "_began_ms",
-        "_complaint",
+        "_last_warning",
         "_current",
         "_due_ms",
         "_every_ms",
@@ -74,7 +74,7 @@ class StateComparison:
         # Replicas known to be in another state, and the entry at which that was seen last.
         self.differing: dict[NodeId, LogIndex] = {}
         # The last problem with the state that was logged; each is logged once.
-        self._complaint = ""
+        self._last_warning = ""
         # The last entry at which this replica's state was digested.
         self.compared: LogIndex = 0
 
@@ -82,7 +82,7 @@ class StateComparison:
         """Whether the state after entry `index` must be copied before the next entry is applied."""
         return index == self._wanted and self._pieces is None
 
-    def is_at_work(self, applied: LogIndex) -> bool:
+    def has_work(self, applied: LogIndex) -> bool:
         """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
         return self._pieces is not None or 0 < self._wanted <= applied
 
@@ -107,7 +107,7 @@ class StateComparison:
         `is_whole` says whether the machine shows exactly the state after entry `applied`.
         """
         if self.differing:
-            self._forget_strangers(effects)
+            self._forget_non_members(effects)
         if self._raft.is_leader:
             self._run_comparisons(now_ms, effects)
         elif self._due_ms != inf:
@@ -123,9 +123,9 @@ class StateComparison:
                     self._pieces = comparable_pieces(self._machine)
         except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
             self._answer(b"", now_ms, effects)
-            self._complain(f"the state can't be compared with that of other replicas: {error!r}", effects)
+            self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
 
-    def _forget_strangers(self, effects: Effects) -> None:
+    def _forget_non_members(self, effects: Effects) -> None:
         """Forget nodes that are no longer members: if they are added again, it is with a new directory."""
         members = self._raft.configuration.members
         if not self.differing.keys() <= members:
@@ -145,10 +145,10 @@ class StateComparison:
             self.compared = self._wanted
             self._answer(self._summed.digest(), now_ms, effects)
 
-    def _complain(self, text: str, effects: Effects) -> None:
+    def _warn_once(self, text: str, effects: Effects) -> None:
         """Log a problem, unless it was the last one logged."""
-        if text != self._complaint:
-            self._complaint = text
+        if text != self._last_warning:
+            self._last_warning = text
             self._log(text, effects)
 
     def _log(self, text: str, effects: Effects, *, is_alarming: bool = True) -> None:

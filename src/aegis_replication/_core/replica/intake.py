@@ -52,7 +52,7 @@ class Intake:
         self.refused += 1
         return f"{reason}: send again later"
 
-    def forget_room(self) -> None:
+    def reset_capacity(self) -> None:
         """Discard the cached capacity, since entries may have been committed or applied."""
         self._full_bytes = _UNMEASURED
 
@@ -64,11 +64,11 @@ class Intake:
         log, config = self._raft.log, self._raft.config
         uncommitted = log.uncommitted_bytes + self.size_bytes
         unapplied = log.bytes_between(applied, log.committed)
-        room = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
-        self._full_bytes = self.size_bytes + room
-        if size_bytes <= room or not (uncommitted or unapplied):
+        capacity = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
+        self._full_bytes = self.size_bytes + capacity
+        if size_bytes <= capacity or not (uncommitted or unapplied):
             return ""
-        if config.max_unapplied_bytes - unapplied == room:
+        if config.max_unapplied_bytes - unapplied == capacity:
             return f"{unapplied:,} bytes of commands are committed and not yet applied, about as many as may be"
         return f"{uncommitted:,} bytes of commands are not yet committed, about as many as may be"
 

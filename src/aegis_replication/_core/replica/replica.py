@@ -238,7 +238,7 @@ class Replica:
         body = self.programs.complete(body)
         if self.full:
             self.proposals.refused += 1
-            effects.replies.append(self._no_room(caller))
+            effects.replies.append(self._disk_full_reply(caller))
             return
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
@@ -300,11 +300,11 @@ class Replica:
         was_full, self.full = bool(self.full), "" if room_bytes is None else why
         if was_full or not self.full:
             return
-        self.commands.refuse_waiting(self._no_room, effects)
+        self.commands.refuse_waiting(self._disk_full_reply, effects)
         if self.snapshots.applied_bytes:
             self.snapshot_flow.save(effects)
 
-    def _no_room(self, caller: Caller) -> Reply:
+    def _disk_full_reply(self, caller: Caller) -> Reply:
         """Reply that this node's disk is full."""
         what = f"node {self.node} takes no writes: {self.full}, then they go on by themselves; reads go on"
         return reply_with(caller, wire.DISK_FULL, what)
@@ -357,7 +357,7 @@ class Replica:
 
     def _propose_commands(self) -> None:
         """Put the commands that wait into entries, if it is time for the next one."""
-        self.intake.forget_room()
+        self.intake.reset_capacity()
         if self.intake.commands and self.commands.may_propose():
             self.commands.propose(self.now_ms, self.wall_ms)
 
@@ -415,7 +415,7 @@ class Replica:
             if waiter.is_read:
                 self.reads.resume(waiter)
             elif self.full:
-                effects.replies.append(self._no_room(waiter.caller))
+                effects.replies.append(self._disk_full_reply(waiter.caller))
             elif reason := self.intake.add(waiter.body, waiter.caller, self.commands.applied):
                 effects.replies.append(reply_with(waiter.caller, wire.OVERLOADED, reason))
 
@@ -454,7 +454,7 @@ class Replica:
         return (
             bool(commands.unapplied and not commands.halted)
             or self.snapshot_flow.restoring is not None
-            or self.comparison.is_at_work(commands.applied)
+            or self.comparison.has_work(commands.applied)
             or (commands.unfinished_entry is None and self.reads.can_serve(commands.applied))
             or (bool(self.intake.commands) and commands.may_propose())
         )
@@ -471,10 +471,10 @@ class Replica:
         # If leadership was lost and won again between two calls, its callers from before must not wait on either.
         raft = self.raft
         if not raft.is_leader or self._led_term not in (0, raft.term):
-            self._give_up(effects)
+            self._fail_pending(effects)
         self._led_term = raft.term if raft.is_leader else 0
 
-    def _give_up(self, effects: Effects) -> None:
+    def _fail_pending(self, effects: Effects) -> None:
         """Reply to all callers that wait for this replica as leader. The next leader determines the outcomes."""
         replies = effects.replies
         redirected = [caller for each in reversed(self._services.values()) for caller in each.fail_pending(replies)]
@@ -489,7 +489,7 @@ class Replica:
 
     def close(self, effects: Effects) -> None:
         """Answer all callers that still wait: the group leaves this node."""
-        self._give_up(effects)
+        self._fail_pending(effects)
         effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
 
     def not_leader(self, caller: Caller) -> Reply:

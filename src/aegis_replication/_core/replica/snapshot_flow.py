@@ -22,7 +22,7 @@ class SnapshotFlow:
     __slots__ = (
         "_commands",
         "_machine",
-        "_patience_ms",
+        "_stall_timeout_ms",
         "_raft",
         "_restore_pieces",
         "least_index",
@@ -55,7 +55,7 @@ class SnapshotFlow:
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
         self.received_bytes = 0
         # How long a stalled transfer, for example after a lost connection, keeps its snapshot from being replaced.
-        self._patience_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
+        self._stall_timeout_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
 
     @property
     def loading(self) -> str:
@@ -89,7 +89,7 @@ class SnapshotFlow:
         planned for the current end of the queue.
         """
         sending = self.sending
-        is_sending = bool(sending.transfers) and sending.is_moving(now_ms - self._patience_ms)
+        is_sending = bool(sending.transfers) and sending.is_moving(now_ms - self._stall_timeout_ms)
         snapshots = self.snapshots
         if snapshots.is_due(is_sending=is_sending):
             if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
@@ -183,7 +183,7 @@ class SnapshotFlow:
             self._commands.halt(error)
             return
         else:
-            self._commands.go_on_from(restoring.index)
+            self._commands.resume_after(restoring.index)
             self._raft.go_on()
         self.restoring = None
         if restoring.installed is not None:

@@ -21,7 +21,7 @@ _BURST_MS: Final = 50.0
 
 _CHUNK_BYTES_MIN: Final = 256
 
-_FALLS_MAX: Final = 3
+_REWINDS_MAX: Final = 3
 """The maximum number of rewinds without progress. The transfer then pauses until Raft requests it again."""
 
 
@@ -121,7 +121,7 @@ class SnapshotSending:
                 transfer.sent, transfer.is_reading = offset, False
             if offset > transfer.best:
                 transfer.best, transfer.falls, transfer.fell_to = offset, 0, None
-        elif offset < transfer.sent and transfer.falls < _FALLS_MAX and offset != transfer.fell_to:
+        elif offset < transfer.sent and transfer.falls < _REWINDS_MAX and offset != transfer.fell_to:
             transfer.fall_back(offset)  # a chunk was lost or damaged, or the follower began anew
 
     def reads(self, now_ms: float) -> list[ReadChunk]:

@@ -15,13 +15,13 @@ MOVES_AT_ONCE: Final = 2
 """How many shards are copied at the same time."""
 
 
-def found(sharding: Sharding, members: Configuration, survey: NodeReports) -> Catalog:
+def found(sharding: Sharding, members: Configuration, node_reports: NodeReports) -> Catalog:
     """Return the first catalog of a cluster."""
-    catalog = note_nodes(Catalog(sharding=sharding), members, survey)
+    catalog = note_nodes(Catalog(sharding=sharding), members, node_reports)
     factor = min(sharding.replication_factor, len(catalog.nodes))
     shards = {each.id: each for each in place(sharding.strategy, sharding.shard_count, catalog.nodes, factor=factor)}
     sites = {node: row.site for node, row in catalog.nodes.items()}
-    for move in plan(shards.values(), _states(catalog, survey), factor=factor, sites=sites):
+    for move in plan(shards.values(), _states(catalog, node_reports), factor=factor, sites=sites):
         shards[move.shard] = replace(shards[move.shard], voters=move.voters)
     placements = {}
     for shard in shards.values():
@@ -33,36 +33,36 @@ def found(sharding: Sharding, members: Configuration, survey: NodeReports) -> Ca
 # --- what has happened ----------------------------------------------------------------------------------------------
 
 
-def note_nodes(catalog: Catalog, members: Configuration, survey: NodeReports) -> Catalog:
+def note_nodes(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the nodes that have come or gone, fallen silent, returned, or got a new directory."""
     nodes, placements = {}, dict(catalog.placements)
-    may_give_up = not is_half_silent(catalog, survey)
+    may_give_up = not is_half_silent(catalog, node_reports)
     for node in sorted(catalog.nodes.keys() - members.members):
         if catalog.held_by(node):
             nodes[node] = replace(catalog.nodes[node], wanted="up", is_removed=True)
     for node in sorted(members.members):
-        row, report = catalog.nodes.get(node, CatalogNode()), survey.reports.get(node)
+        row, report = catalog.nodes.get(node, CatalogNode()), node_reports.reports.get(node)
         incarnation = members.incarnations.get(node, row.incarnation)
         if row.incarnation not in (0, incarnation):
             for shard in catalog.held_by(node):
                 placements[shard] = placements[shard].without_directory_of(node)
-        is_overdue = may_give_up and survey.silent_ms(node) >= catalog.sharding.replace_after_ms
+        is_overdue = may_give_up and node_reports.silent_ms(node) >= catalog.sharding.replace_after_ms
         is_lost = report is None and (row.is_lost or is_overdue)
         nodes[node] = CatalogNode(incarnation, report.site if report else row.site, row.wanted, is_lost)
     return replace(catalog, nodes=nodes, placements=placements)
 
 
-def is_half_silent(catalog: Catalog, survey: NodeReports) -> bool:
+def is_half_silent(catalog: Catalog, node_reports: NodeReports) -> bool:
     """Whether half of the nodes in use or more are silent. That looks like a failed network, which is waited for."""
     in_use = [node for node, row in catalog.nodes.items() if row.state != "lost"]
-    return 2 * sum(node not in survey.reports for node in in_use) >= len(in_use)
+    return 2 * sum(node not in node_reports.reports for node in in_use) >= len(in_use)
 
 
-def note_settled(catalog: Catalog, survey: NodeReports) -> Catalog:
+def note_converged(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the moves that their shards' leaders report as done."""
     placements, copied = dict(catalog.placements), []
     for shard, placement in catalog.placements.items():
-        told = None if placement.is_settled else survey.replica(survey.leader(placement), shard)
+        told = None if placement.is_settled else node_reports.replica(node_reports.leader(placement), shard)
         if told is not None and told.settled_version == placement.version:
             placements[shard] = placement.settled_at(told.committed)
             copied += [told.size_bytes for node in placement.shard.voters if node not in placement.settled_voters]
@@ -71,13 +71,13 @@ def note_settled(catalog: Catalog, survey: NodeReports) -> Catalog:
     )
 
 
-def note_leaders(catalog: Catalog, survey: NodeReports) -> Catalog:
+def note_leaders(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with a shard's elected leader as the wanted one, where that has priority 0 or a full disk."""
-    unable = {node for node, report in survey.reports.items() if report.is_full or not report.may_lead}
+    unable = {node for node, report in node_reports.reports.items() if report.is_full or not report.may_lead}
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
         voters = placement.shard.voters
-        if unable.intersection(voters[:1]) and (leader := survey.leader(placement)) and leader in voters:
+        if unable.intersection(voters[:1]) and (leader := node_reports.leader(placement)) and leader in voters:
             placements[shard] = placement.moved_to((leader, *(node for node in voters if node != leader)), "")
     return replace(catalog, placements=placements)
 
@@ -85,43 +85,46 @@ def note_leaders(catalog: Catalog, survey: NodeReports) -> Catalog:
 # --- what is to be done ---------------------------------------------------------------------------------------------
 
 
-def plan_moves(catalog: Catalog, survey: NodeReports) -> list[Move]:
+def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
     """Return all moves that the cluster needs. It is balanced only while all nodes in use answer."""
-    states = _states(catalog, survey)
+    states = _states(catalog, node_reports)
     holding = [node for node, state in states.items() if state in HOLDING]
     is_wanted = catalog.sharding.auto_rebalance or catalog.is_rebalancing
     shards = [shard for shard in catalog.shards if shard.voters]
     factor = min(catalog.sharding.replication_factor, len(holding))
     sites = {node: row.site for node, row in catalog.nodes.items()}
-    balance = is_wanted and all(node in survey.reports for node in holding)
-    avoid = {node for node in holding if catalog.nodes[node].state != "up" or not survey.has_capacity(node)}
+    balance = is_wanted and all(node in node_reports.reports for node in holding)
+    avoid = {node for node in holding if catalog.nodes[node].state != "up" or not node_reports.has_capacity(node)}
     arguments = (shards, states, factor, sites, balance, avoid)
-    if arguments != survey.last_plan[0]:
-        survey.last_plan = arguments, plan(shards, states, factor=factor, sites=sites, balance=balance, avoid=avoid)
-    return survey.last_plan[1]
+    if arguments != node_reports.last_plan[0]:
+        node_reports.last_plan = (
+            arguments,
+            plan(shards, states, factor=factor, sites=sites, balance=balance, avoid=avoid),
+        )
+    return node_reports.last_plan[1]
 
 
-def _states(catalog: Catalog, survey: NodeReports) -> dict[NodeId, NodeState]:
+def _states(catalog: Catalog, node_reports: NodeReports) -> dict[NodeId, NodeState]:
     """Return the state of each member for plans. If no others are left, lost and leaving nodes keep their replicas."""
     states = {node: row.state for node, row in sorted(catalog.nodes.items()) if not row.is_removed}
-    for node, report in survey.reports.items():
+    for node, report in node_reports.reports.items():
         if states.get(node) == "up" and (report.is_full or not report.may_lead):
             states[node] = "draining"
     spare = [node for node, state in states.items() if state not in HOLDING]
     missing = catalog.sharding.replication_factor - (len(states) - len(spare))
-    spare.sort(key=lambda node: (node not in survey.reports, -len(catalog.held_by(node))))
+    spare.sort(key=lambda node: (node not in node_reports.reports, -len(catalog.held_by(node))))
     for node in spare[: max(missing, 0)]:
         states[node] = "draining"
     return states
 
 
-def begin_moves(catalog: Catalog, survey: NodeReports) -> Catalog:
+def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the planned moves that may begin now."""
-    moves, placements = plan_moves(catalog, survey), dict(catalog.placements)
-    if not moves and all(node in survey.reports or row.state == "lost" for node, row in catalog.nodes.items()):
+    moves, placements = plan_moves(catalog, node_reports), dict(catalog.placements)
+    if not moves and all(node in node_reports.reports or row.state == "lost" for node, row in catalog.nodes.items()):
         return replace(catalog, is_rebalancing=False)
     first_moves = {move.shard: move for move in reversed(moves)}
-    free = MOVES_AT_ONCE - sum(_is_copying(placement, survey) for placement in placements.values())
+    free = MOVES_AT_ONCE - sum(_is_copying(placement, node_reports) for placement in placements.values())
     has_copies = any(set(move.voters) != set(placements[move.shard].shard.voters) for move in moves)
     for move in moves:
         placement = placements[move.shard]
@@ -129,28 +132,30 @@ def begin_moves(catalog: Catalog, survey: NodeReports) -> Catalog:
             # Leaders are balanced last, since each copied replica changes that part of the plan.
             if not has_copies or catalog.nodes[placement.shard.voters[0]].state != "up":
                 placements[move.shard] = placement.moved_to(move.voters, move.why)
-        elif move is first_moves[move.shard] and free > 0 and not move_obstacle(move, catalog, survey):
+        elif move is first_moves[move.shard] and free > 0 and not move_obstacle(move, catalog, node_reports):
             placements[move.shard] = placement.moved_to(move.voters, move.why)
             free -= 1
     return replace(catalog, placements=placements)
 
 
-def _is_copying(placement: Placement, survey: NodeReports) -> bool:
+def _is_copying(placement: Placement, node_reports: NodeReports) -> bool:
     """Whether a move is under way that can go on. One that is stuck doesn't hold up the others."""
-    if placement.is_settled or 2 * len(survey.copies(placement)) <= len(placement.settled_voters):
+    if placement.is_settled or 2 * len(node_reports.copies(placement)) <= len(placement.settled_voters):
         return False
-    return all(survey.has_capacity(node) for node in placement.shard.voters if node not in placement.settled_voters)
+    return all(
+        node_reports.has_capacity(node) for node in placement.shard.voters if node not in placement.settled_voters
+    )
 
 
-def move_obstacle(move: Move, catalog: Catalog, survey: NodeReports) -> str:
+def move_obstacle(move: Move, catalog: Catalog, node_reports: NodeReports) -> str:
     """Return why a move can't begin now; "" if it can."""
     placement = catalog.placements[move.shard]
     before = placement.shard.voters
-    if not placement.settled_version or survey.leader(placement) is None:
+    if not placement.settled_version or node_reports.leader(placement) is None:
         return f"shard {move.shard} has no leader"
     arriving = set(before) - set(placement.settled_voters)
     is_called_off = any(
-        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not survey.has_capacity(node))
+        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not node_reports.has_capacity(node))
         for node in arriving
     )
     # A repair waits for no earlier move, which may itself be waiting for the lost node.
@@ -158,28 +163,30 @@ def move_obstacle(move: Move, catalog: Catalog, survey: NodeReports) -> str:
     if not (placement.is_settled or is_called_off or is_repair):
         return f"shard {move.shard} is moving already"
     for node in move.voters:
-        if node not in before and (obstacle := survey.arrival_obstacle(node, placement, catalog)):
+        if node not in before and (obstacle := node_reports.arrival_obstacle(node, placement, catalog)):
             return obstacle
-    if 2 * sum(node in survey.reports for node in move.voters) <= len(move.voters):
+    if 2 * sum(node in node_reports.reports for node in move.voters) <= len(move.voters):
         return f"no majority of {', '.join(move.voters)} answers"
     return ""
 
 
-def next_member_change(catalog: Catalog, members: Configuration, survey: NodeReports) -> MemberChange | None:
+def next_member_change(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> MemberChange | None:
     """Return the next change of the catalog's own members; None if there is none.
 
     A learner takes the vote of a node that is lost, leaves or was removed. A leaving node is removed once it holds
     nothing. One with a full disk isn't waited for: it may never store the revision that frees its replicas.
     """
     unfit = [node for node in members.voters if catalog.nodes[node].state not in HOLDING]
-    fit = [node for node in members.learners if catalog.nodes[node].state in HOLDING and survey.has_capacity(node)]
+    fit = [
+        node for node in members.learners if catalog.nodes[node].state in HOLDING and node_reports.has_capacity(node)
+    ]
     has_vacancy = bool(unfit) or any(row.is_removed for row in catalog.nodes.values())
     if has_vacancy and fit and len(members.voters) - len(unfit) < CATALOG_VOTERS:
         return Promote(fit[0])
     if unfit and len(members.voters) > CATALOG_VOTERS:
         return Demote(unfit[0])
     for node in sorted(members.members):
-        report = survey.reports.get(node)
+        report = node_reports.reports.get(node)
         is_done = report is None or report.is_full or not (report.replicas or report.freeing)
         if catalog.nodes[node].wanted == "leaving" and is_done and not catalog.held_by(node):
             return Remove(node)

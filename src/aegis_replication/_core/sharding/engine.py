@@ -34,7 +34,7 @@ from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
 from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
-from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_introduction, shard_spec
+from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_peer_info, shard_spec
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import Report, Settle
@@ -43,7 +43,7 @@ _PAUSE_PERIODS: Final = 10
 """The number of periods before a freed shard may reopen, and before a leadership transfer is retried."""
 
 _CLUSTER_KINDS: Final = wire.routed_to("home", "sharding")
-_GATHERED_MAX: Final = 512
+_BATCHED_MAX: Final = 512
 """So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
 
 
@@ -56,17 +56,17 @@ class ShardedEngine(ReplicationEngine):
     __slots__ = (
         "_closed",
         "_empty_spec",
-        "_gathering",
-        "_handover_ms",
-        "_introductions",
+        "_batching",
+        "_transfer_retry_ms",
+        "_peer_infos",
         "_is_leaving",
         "_next_period_ms",
         "_options",
         "_requests",
-        "_room",
+        "_disk_space",
         "_period_ms",
         "_saved",
-        "_settler",
+        "_resolver",
         "backups",
         "freeing",
         "manager",
@@ -98,13 +98,13 @@ class ShardedEngine(ReplicationEngine):
         self.manager = Manager(self.home, options.founding)
         self._requests = ShardRequests(self.home, self.manager)
         # The latest peer info of each peer, in the form passed to shards.
-        self._introductions: dict[NodeId, PeerInfo] = {}
+        self._peer_infos: dict[NodeId, PeerInfo] = {}
         # By shard: the earliest time to retry a leadership transfer to the preferred leader.
-        self._handover_ms: dict[GroupId, float] = {}
-        self._settler = Resolver(self.home, self.replicas, self._replica, self._saved, random)
+        self._transfer_retry_ms: dict[GroupId, float] = {}
+        self._resolver = Resolver(self.home, self.replicas, self._replica, self._saved, random)
         self.backups = ShardBackups(self.replicas, self._replica, self._saved)
-        self._gathering = Batching()
-        self._room = DiskSpaceChanged(None)
+        self._batching = Batching()
+        self._disk_space = DiskSpaceChanged(None)
         self._is_leaving = False
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
@@ -127,40 +127,40 @@ class ShardedEngine(ReplicationEngine):
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
         return min(
-            super().deadline_ms, self._next_period_ms, self._gathering.due_ms, self._settler.due_ms, self.backups.due_ms
+            super().deadline_ms, self._next_period_ms, self._batching.due_ms, self._resolver.due_ms, self.backups.due_ms
         )
 
     def take_effects(self) -> Effects:
         """Dispatch batched commands and resolve transactions if due, then return the pending effects."""
-        if self.now_ms >= self._gathering.due_ms:
-            self._take_gathered()
-        if self.now_ms >= self._settler.due_ms:
-            self._settler.look(self.now_ms, self._effects)
+        if self.now_ms >= self._batching.due_ms:
+            self._dispatch_batched()
+        if self.now_ms >= self._resolver.due_ms:
+            self._resolver.look(self.now_ms, self._effects)
         effects = super().take_effects()
         if self.backups.running:
             self.backups.advance(self.now_ms, effects.replies)
-        if self._settler.pending:
-            self._settler.take_replies(effects)
+        if self._resolver.pending:
+            self._resolver.take_replies(effects)
         return effects
 
-    def _take_gathered(self) -> None:
+    def _dispatch_batched(self) -> None:
         """Dispatch the batched commands to their shards."""
-        for event in self._gathering.take():
+        for event in self._batching.take():
             self._requests.on_shard_request(event, self._replica(event.group), self._effects)
-        self._gathering.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
+        self._batching.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
 
     # --- following the catalog ---
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
         """Go on with the shards whose members have changed, and with all of them in a new period or revision."""
-        self._settler.watch(collected.values(), self.now_ms)
+        self._resolver.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
             if isinstance(replica, ShardReplica):
                 if replica.has_split:  # a period begins, to report it and to found the new shard if that is known
                     replica.has_split, self._next_period_ms = False, self.now_ms
                 if replica.has_new_members:
-                    self._steer(replica)
+                    self._reconcile(replica)
                     is_report_due = is_report_due or replica.raft.is_leader
         if CATALOG_GROUP in collected:
             if is_revised := self._saved.advance(effects):
@@ -185,7 +185,7 @@ class ShardedEngine(ReplicationEngine):
     def _is_named(self) -> bool:
         """Whether the catalog means this very data directory. A new one must not take the places of a lost one."""
         row = self.catalog.nodes.get(self.node)
-        return row is not None and row.incarnation == self._own_introduction.incarnation
+        return row is not None and row.incarnation == self._own_peer_info.incarnation
 
     def _follow_catalog(self, effects: Effects) -> None:
         """Free replicas that have moved away, open those placed on this node, and reconcile those that lead."""
@@ -203,10 +203,10 @@ class ShardedEngine(ReplicationEngine):
                 replica.raft.on_known_committed(placement.committed)
                 if isinstance(parent := self.replicas.get(placement.parent), ShardReplica):
                     replica.inherit(parent.state.split_off, effects)
-                self._steer(replica)
-                is_due = self.now_ms >= self._handover_ms.get(shard, 0.0)
-                if is_due and reconciliation.hand_to_wanted_leader(replica.raft, self.catalog):
-                    self._handover_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
+                self._reconcile(replica)
+                is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)
+                if is_due and reconciliation.transfer_to_preferred_leader(replica.raft, self.catalog):
+                    self._transfer_retry_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
 
     def _open(self, placement: Placement, effects: Effects) -> None:
         """Open the replica of a shard: the one on the disk, or an empty one."""
@@ -214,24 +214,24 @@ class ShardedEngine(ReplicationEngine):
         spec = self._closed.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
         replica.raft.listen_to_all()
-        for peer, introduction in self._introductions.items():
+        for peer, introduction in self._peer_infos.items():
             if peer in self.home.raft.peer_infos:  # still connected
                 replica.on_introduction(peer, introduction)
-        if self._room.room_bytes is not None:
-            replica.on_room_changed(0, self._room.why, effects)
+        if self._disk_space.room_bytes is not None:
+            replica.on_room_changed(0, self._disk_space.why, effects)
 
     def _free(self, shard: GroupId, effects: Effects) -> None:
         """Close the replica of a shard that has moved away, and have the disk forget it."""
         if replica := self.replicas.pop(shard, None):
             replica.close(effects)
-        for table in (self._closed, self._dirty, self._handover_ms):
+        for table in (self._closed, self._dirty, self._transfer_retry_ms):
             table.pop(shard, None)
         self.freeing.begin(shard, effects)
 
-    def _steer(self, replica: ShardReplica) -> None:
+    def _reconcile(self, replica: ShardReplica) -> None:
         """Let a shard's replica take its next step towards the placement, if it leads."""
         replica.has_new_members = False
-        if replica.may_steer:
+        if replica.may_reconcile:
             self._replica(replica.group)
             reconciliation.reconcile(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
 
@@ -243,7 +243,7 @@ class ShardedEngine(ReplicationEngine):
         if leader is None:
             return
         report = Report(
-            self._own_introduction.incarnation,
+            self._own_peer_info.incarnation,
             self.catalog.revision,
             {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, ShardReplica)},
             (*self.freeing.until_ms, *self._closed),
@@ -270,7 +270,7 @@ class ShardedEngine(ReplicationEngine):
         if isinstance(message, Report):
             self.manager.on_report(source, message)
         elif isinstance(message, Settle):
-            self._settler.on_message(event.group, message, self._effects)
+            self._resolver.on_message(event.group, message, self._effects)
         elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
             return
         elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
@@ -285,7 +285,7 @@ class ShardedEngine(ReplicationEngine):
 
     def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
         """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""
-        configuration, told = replica.raft.configuration, self._introductions.get(peer)
+        configuration, told = replica.raft.configuration, self._peer_infos.get(peer)
         incarnation = told.incarnation if told else 0
         if configuration.incarnations.get(peer, incarnation) == incarnation:
             return False
@@ -296,9 +296,9 @@ class ShardedEngine(ReplicationEngine):
     def _on_requested(self, event: Requested) -> None:
         """Have a client's request checked against the catalog, and answered."""
         if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
-            self._gathering.add(event)
-            if len(self._gathering.commands) >= _GATHERED_MAX:
-                self._take_gathered()
+            self._batching.add(event)
+            if len(self._batching.commands) >= _BATCHED_MAX:
+                self._dispatch_batched()
         elif event.kind == wire.SHARD_BACKUP:
             self.backups.on_request(event.body, (event.connection, event.number), self.now_ms, self._effects.replies)
         elif event.group == CATALOG_GROUP or event.kind in _CLUSTER_KINDS:
@@ -320,12 +320,12 @@ class ShardedEngine(ReplicationEngine):
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Store the peer's info and pass it to all replicas."""
-        self._introductions[event.peer] = shard_introduction(event.introduction)
+        self._peer_infos[event.peer] = shard_peer_info(event.introduction)
         super()._on_peer_connected(event)
 
-    def _introduce(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
+    def _pass_peer_info(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
         """Pass a peer's info to one replica. The command descriptions in it apply only to shards."""
-        told = replace(introduction, commands=b"") if replica is self.home else self._introductions[peer]
+        told = replace(introduction, commands=b"") if replica is self.home else self._peer_infos[peer]
         replica.on_introduction(peer, told)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
@@ -333,7 +333,7 @@ class ShardedEngine(ReplicationEngine):
         self._is_leaving = True
         super()._on_leaving_soon(event)
 
-    def _on_room_changed(self, event: DiskSpaceChanged) -> None:
+    def _on_disk_space_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
-        self._room = event
-        super()._on_room_changed(event)
+        self._disk_space = event
+        super()._on_disk_space_changed(event)

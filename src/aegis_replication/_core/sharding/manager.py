@@ -26,19 +26,19 @@ from aegis_replication.shard.catalog import Catalog, Sharding
 from aegis_replication.shard.reports import Report
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
-_USUAL_PACE: Final[int] = DEFAULTS["snapshot_bytes_per_second"]
+_DEFAULT_RATE: Final[int] = DEFAULTS["snapshot_bytes_per_second"]
 
 
 class Manager:
     """Decides while this node leads the catalog: one revision at a time, each from a log that is applied whole."""
 
-    __slots__ = ("_due_ms", "_founding", "_home", "_requests", "_survey", "_term", "_unanswered")
+    __slots__ = ("_due_ms", "_initial_sharding", "_home", "_requests", "_node_reports", "_term", "_unanswered")
 
     def __init__(self, home: Replica, founding: Sharding | None) -> None:
-        self._home, self._founding = home, founding
-        # The term that `_survey` is of; 0: this node doesn't lead.
+        self._home, self._initial_sharding = home, founding
+        # The term that `_node_reports` is of; 0: this node doesn't lead.
         self._term = 0
-        self._survey = NodeReports(home.raft.config.election_timeout_max_ms, home.now_ms)
+        self._node_reports = NodeReports(home.raft.config.election_timeout_max_ms, home.now_ms)
         # When to decide again.
         self._due_ms = 0.0
         # Requests that wait for their turn, and the caller whose revision is in the log and not applied yet.
@@ -52,12 +52,12 @@ class Manager:
 
     def overview(self) -> ShardOverview | None:
         """Return the shards and nodes; None unless this node leads the catalog and has heard the others."""
-        is_known = self._term and self._catalog.revision and self._survey.is_complete
+        is_known = self._term and self._catalog.revision and self._node_reports.is_complete
         return self._describe(self._catalog) if is_known else None
 
     def _describe(self, catalog: Catalog) -> ShardOverview:
         """Return the overview of `catalog`."""
-        return describe(catalog, self._survey, self._home.raft.config.snapshot_bytes_per_second or _USUAL_PACE)
+        return describe(catalog, self._node_reports, self._home.raft.config.snapshot_bytes_per_second or _DEFAULT_RATE)
 
     # --- input ---
 
@@ -66,8 +66,8 @@ class Manager:
         home = self._home
         if not self._term or home.raft.configuration.incarnations.get(node, report.incarnation) != report.incarnation:
             return
-        before = self._survey.reports.get(node)
-        self._survey.add(node, report)
+        before = self._node_reports.reports.get(node)
+        self._node_reports.add(node, report)
         is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
         if is_moving or before is None or before.revision != report.revision:
             self._due_ms = min(self._due_ms, home.now_ms + home.raft.config.heartbeat_interval_ms / 2)
@@ -91,7 +91,7 @@ class Manager:
             for node in nodes:
                 told = self._home.raft.peer_infos.get(node)
                 is_down = told is None or told.incarnation != members.incarnations.get(node, told.incarnation)
-                orders.check_removal(node, staying, self._catalog, self._survey, is_down=is_down)
+                orders.check_removal(node, staying, self._catalog, self._node_reports, is_down=is_down)
 
     # --- deciding ---
 
@@ -102,31 +102,31 @@ class Manager:
             self._start_over(term, effects)
         if not term:
             return False
-        self._survey.tick(home.now_ms, raft.configuration.members)
+        self._node_reports.tick(home.now_ms, raft.configuration.members)
         if not self._may_decide():
             return False
         if not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
             return False
         catalog = self._catalog
         if not catalog.revision:
-            return self._found(effects)
+            return self._bootstrap(effects)
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
-        noted = splits.note_splits(catalog, self._survey)
-        noted = decisions.note_leaders(decisions.note_settled(noted, self._survey), self._survey)
-        noted = decisions.note_nodes(noted, raft.configuration, self._survey)
+        noted = splits.note_splits(catalog, self._node_reports)
+        noted = decisions.note_leaders(decisions.note_converged(noted, self._node_reports), self._node_reports)
+        noted = decisions.note_nodes(noted, raft.configuration, self._node_reports)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
-        self._due_ms = home.now_ms + self._survey.period_ms
-        planned = splits.order_oversized(decisions.begin_moves(catalog, self._survey), self._survey)
+        self._due_ms = home.now_ms + self._node_reports.period_ms
+        planned = splits.order_oversized(decisions.begin_moves(catalog, self._node_reports), self._node_reports)
         return self._revise(planned, effects) or self._change_members()
 
     def _may_decide(self) -> bool:
         """Whether this node leads, has applied its whole log, and has heard the nodes."""
         raft = self._home.raft
         is_applied = self._home.applied == raft.log.last_index
-        return raft.may_propose and self._term == raft.term and is_applied and self._survey.is_complete
+        return raft.may_propose and self._term == raft.term and is_applied and self._node_reports.is_complete
 
     def _start_over(self, term: int, effects: Effects) -> None:
         """Forget the reports of an earlier leadership, and send its callers to the next leader."""
@@ -134,16 +134,18 @@ class Manager:
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
         self._unanswered.clear()
-        self._term, self._survey = term, NodeReports(self._survey.period_ms, self._home.now_ms)
+        self._term, self._node_reports = term, NodeReports(self._node_reports.period_ms, self._home.now_ms)
 
-    def _found(self, effects: Effects) -> bool:
+    def _bootstrap(self, effects: Effects) -> bool:
         """Propose the first catalog. A node that was given no settings lets another one lead."""
         raft = self._home.raft
-        if self._founding is not None:
-            return self._revise(decisions.found(self._founding, raft.configuration, self._survey), effects)
+        if self._initial_sharding is not None:
+            return self._revise(
+                decisions.found(self._initial_sharding, raft.configuration, self._node_reports), effects
+            )
         if self._home.now_ms < self._due_ms:
             return False
-        self._due_ms = self._home.now_ms + 100 * self._survey.period_ms
+        self._due_ms = self._home.now_ms + 100 * self._node_reports.period_ms
         self._log("the cluster has no shards yet: start this node with [sharding], as at first", True, effects)
         self._home.hand_over()
         return True
@@ -153,7 +155,7 @@ class Manager:
         while self._requests:
             request, caller = self._requests.popleft()
             try:
-                changed = orders.carry_out(request, self._catalog, self._survey)
+                changed = orders.carry_out(request, self._catalog, self._node_reports)
             except InvalidArgument as error:
                 effects.replies.append(reply_invalid(caller, error))
             except (ChangePending, ChangeRefused) as error:
@@ -172,7 +174,7 @@ class Manager:
             return False
         command = encode_command(NO_SESSION, 0, 0, revision_command(catalog, changed))
         home.raft.propose(Kind.COMMANDS, home.machine.join([command]), count=1)
-        for line, is_alarming in _news(catalog, changed):
+        for line, is_alarming in _log_lines(catalog, changed):
             self._log(line, is_alarming, effects)
         if not catalog.revision:
             for note in self._describe(changed).notes:
@@ -184,11 +186,11 @@ class Manager:
         raft, catalog = self._home.raft, self._catalog
         if catalog.nodes[raft.node].state != "up":
             for node in raft.configuration.voters:
-                if catalog.nodes[node].state == "up" and self._survey.has_capacity(node):
+                if catalog.nodes[node].state == "up" and self._node_reports.has_capacity(node):
                     with suppress(ChangeRefused):
                         raft.transfer(node)
                         return True
-        if change := decisions.next_member_change(catalog, raft.configuration, self._survey):
+        if change := decisions.next_member_change(catalog, raft.configuration, self._node_reports):
             with suppress(ChangePending, ChangeRefused):
                 return raft.propose_change(change) is not None
         return False
@@ -199,7 +201,7 @@ class Manager:
         effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, line, is_alarming))
 
 
-def _news(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
+def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
     """Yield the log lines about a revision, each with whether an operator should look at it."""
     if not old.revision:
         yield f"begins a sharded cluster: {new.sharding.describe()}", False

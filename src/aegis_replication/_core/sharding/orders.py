@@ -26,14 +26,14 @@ from aegis_replication.shard.planning import HOLDING, Move, crowding
 _REPLACE_AFTER_MS_MIN: Final = 1000
 
 
-def carry_out(request: ManagementRequest, catalog: Catalog, survey: NodeReports) -> Catalog:
+def carry_out(request: ManagementRequest, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog after a request. Raises InvalidArgument, ChangeRefused or ChangePending."""
     if isinstance(request, SetNodeState):
         return _set_node_state(request, catalog)
     if isinstance(request, MoveReplica):
-        return _move_replica(request, catalog, survey)
+        return _move_replica(request, catalog, node_reports)
     if isinstance(request, SplitShard):
-        return order_split(request, _placement(request.shard, catalog), catalog, survey)
+        return order_split(request, _placement(request.shard, catalog), catalog, node_reports)
     if isinstance(request, Rebalance):
         return replace(catalog, is_rebalancing=True)
     if isinstance(request, SetPolicy):
@@ -79,7 +79,7 @@ def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
     return replace(catalog, nodes=nodes)
 
 
-def _move_replica(request: MoveReplica, catalog: Catalog, survey: NodeReports) -> Catalog:
+def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Begin to move one replica."""
     shard, source, target = request.shard, request.source, request.target
     placement = _placement(shard, catalog)
@@ -95,7 +95,7 @@ def _move_replica(request: MoveReplica, catalog: Catalog, survey: NodeReports) -
     sites = {node: row.site for node, row in catalog.nodes.items()}
     if crowding(move.voters, sites) > crowding(before, sites):
         raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: name another node")
-    if obstacle := move_obstacle(move, catalog, survey):
+    if obstacle := move_obstacle(move, catalog, node_reports):
         raise ChangePending(f"shard {shard} can't move now: {obstacle}; ask again later")
     return replace(catalog, placements=catalog.placements | {shard: placement.moved_to(move.voters, move.why)})
 
@@ -129,13 +129,13 @@ def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
 
 
 def check_removal(
-    node: NodeId, staying: frozenset[NodeId], catalog: Catalog, survey: NodeReports, *, is_down: bool
+    node: NodeId, staying: frozenset[NodeId], catalog: Catalog, node_reports: NodeReports, *, is_down: bool
 ) -> None:
     """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
-    left = staying.intersection(survey.reports)
+    left = staying.intersection(node_reports.reports)
     for shard in catalog.held_by(node):
         placement = catalog.placements[shard]
-        if is_down and node not in placement.settled_voters and survey.leader(placement) in left:
+        if is_down and node not in placement.settled_voters and node_reports.leader(placement) in left:
             continue  # the target of a move, and the shard is led without it
         for voters in (placement.settled_voters, placement.shard.voters):
             if node in voters and 2 * len(left.intersection(voters).difference(placement.wiped)) <= len(voters):

@@ -16,29 +16,29 @@ _MOVE_PERIODS: Final = 2
 """About how many periods the changes of members of one move take, beside the copying."""
 
 
-def describe(catalog: Catalog, survey: NodeReports, bytes_per_second: int) -> ShardOverview:
+def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int) -> ShardOverview:
     """Return the overview. `bytes_per_second` is how fast replicas are expected to be copied."""
-    shards = {shard: _shard_row(placement, survey) for shard, placement in sorted(catalog.placements.items())}
+    shards = {shard: _shard_row(placement, node_reports) for shard, placement in sorted(catalog.placements.items())}
     unsettled = [catalog.placements[shard] for shard in shards if not catalog.placements[shard].is_settled]
-    moving = [_move_row(placement, shards[placement.shard.id], survey) for placement in unsettled]
-    planned = plan_moves(catalog, survey)
+    moving = [_move_row(placement, shards[placement.shard.id], node_reports) for placement in unsettled]
+    planned = plan_moves(catalog, node_reports)
     left_bytes = [row.size_bytes - row.copied_bytes for row in moving]
     left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
-    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_PERIODS * survey.period_ms / 1000.0
+    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_PERIODS * node_reports.period_ms / 1000.0
     rows = tuple(shards.values())
     return ShardOverview(
         revision=catalog.revision,
         sharding=catalog.sharding,
         shards=rows,
-        nodes=tuple(_node_row(node, catalog, rows, survey) for node in sorted(catalog.nodes)),
+        nodes=tuple(_node_row(node, catalog, rows, node_reports) for node in sorted(catalog.nodes)),
         under_replicated=tuple(row.id for row in rows if len(row.copies) < catalog.sharding.replication_factor),
         moving=tuple(moving),
         planned=tuple(planned),
         remaining_s=round(changes_s + sum(left_bytes) / bytes_per_second, 1),
         moves=catalog.moves,
         moved_bytes=catalog.moved_bytes,
-        notes=tuple(_notes(catalog, survey)),
-        splitting=tuple(sorted(splits.splitting(catalog, survey))),
+        notes=tuple(_notes(catalog, node_reports)),
+        splitting=tuple(sorted(splits.splitting(catalog, node_reports))),
         splits=catalog.splits,
     )
 
@@ -52,54 +52,54 @@ def _copying(moves: Sequence[Move], catalog: Catalog) -> Iterator[Move]:
         voters[move.shard] = move.voters
 
 
-def _shard_row(placement: Placement, survey: NodeReports) -> ShardRow:
+def _shard_row(placement: Placement, node_reports: NodeReports) -> ShardRow:
     """Return the row of one shard, with the metrics of its leader or, without a leader, of any replica."""
-    shard, leader, copies = placement.shard, survey.leader(placement), survey.copies(placement)
-    told = survey.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
+    shard, leader, copies = placement.shard, node_reports.leader(placement), node_reports.copies(placement)
+    told = node_reports.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
     return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
 
 
-def _move_row(placement: Placement, row: ShardRow, survey: NodeReports) -> MoveRow:
+def _move_row(placement: Placement, row: ShardRow, node_reports: NodeReports) -> MoveRow:
     """Return the row of a move that is under way."""
     sources = tuple(node for node in placement.settled_voters if node not in row.voters)
     targets = tuple(node for node in row.voters if node not in placement.settled_voters)
-    copied_bytes = min([row.size_bytes, *(survey.size_bytes(node, row.id) for node in targets)])
+    copied_bytes = min([row.size_bytes, *(node_reports.size_bytes(node, row.id) for node in targets)])
     return MoveRow(row.id, sources, targets, placement.why, copied_bytes, row.size_bytes)
 
 
-def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], survey: NodeReports) -> NodeRow:
+def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], node_reports: NodeReports) -> NodeRow:
     """Return the row of one node."""
-    row, report, held = catalog.nodes[node], survey.reports.get(node), catalog.held_by(node)
+    row, report, held = catalog.nodes[node], node_reports.reports.get(node), catalog.held_by(node)
     return NodeRow(
         node=node,
         state=row.state,
         is_answering=report is not None,
-        silent_ms=round(survey.silent_ms(node), 1),
+        silent_ms=round(node_reports.silent_ms(node), 1),
         host=row.site.host,
         zone=row.site.zone,
         replicas=len(held),
         leaders=sum(shard.leader == node for shard in shards),
-        size_bytes=sum(survey.size_bytes(node, shard) for shard in held),
+        size_bytes=sum(node_reports.size_bytes(node, shard) for shard in held),
         freeing=len({*report.replicas, *report.freeing} - set(held)) if report else 0,
     )
 
 
-def _notes(catalog: Catalog, survey: NodeReports) -> Iterator[str]:
+def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
     """Yield what the manager waits for, and what it can't reach with these nodes."""
     factor = catalog.sharding.replication_factor
     holding = {node: row for node, row in sorted(catalog.nodes.items()) if row.state in HOLDING}
-    silent = [node for node in holding if node not in survey.reports]
-    yield from _majority_notes(catalog, survey)
-    for node, report in sorted(survey.reports.items()):
+    silent = [node for node in holding if node not in node_reports.reports]
+    yield from _majority_notes(catalog, node_reports)
+    for node, report in sorted(node_reports.reports.items()):
         if report.is_full:
             yield f"the disk of {node} is full, so no replica moves there: make room, or decommission the node"
-    if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, survey)):
+    if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, node_reports)):
         yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
-    if is_half_silent(catalog, survey):
+    if is_half_silent(catalog, node_reports):
         yield "half of the nodes or more are silent, so none is replaced: start them, or decommission them"
     else:
         for node in silent:
-            left_s = max(catalog.sharding.replace_after_ms - survey.silent_ms(node), 0.0) / 1000.0
+            left_s = max(catalog.sharding.replace_after_ms - node_reports.silent_ms(node), 0.0) / 1000.0
             yield f"{node} is silent, and counts as lost in {left_s:.0f} s; nothing is balanced until then"
     if len(holding) < factor:
         yield f"replication_factor = {factor} needs as many nodes, {len(holding)} can hold replicas: add a node"
@@ -110,12 +110,12 @@ def _notes(catalog: Catalog, survey: NodeReports) -> Iterator[str]:
         )
 
 
-def _majority_notes(catalog: Catalog, survey: NodeReports) -> Iterator[str]:
+def _majority_notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
     """Yield a note if shards wait for silent nodes, which no repair can replace."""
     awaited = []
     for placement in catalog.placements.values():
-        silent = [node for node in placement.settled_voters if node not in survey.reports]
-        if 2 * len(silent) >= len(placement.settled_voters) and survey.leader(placement) is None:
+        silent = [node for node in placement.settled_voters if node not in node_reports.reports]
+        if 2 * len(silent) >= len(placement.settled_voters) and node_reports.leader(placement) is None:
             awaited.append(silent)
     if awaited:
         yield (

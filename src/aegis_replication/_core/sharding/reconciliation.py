@@ -62,7 +62,7 @@ def _next_change(configuration: Configuration, placement: Placement, catalog: Ca
     return Remove(surplus[0]) if surplus else None
 
 
-def has_settled(raft: Raft, placement: Placement) -> bool:
+def has_converged(raft: Raft, placement: Placement) -> bool:
     """Whether this replica leads, and has committed that the wanted voters are the only members."""
     configuration = raft.configuration
     return (
@@ -73,7 +73,7 @@ def has_settled(raft: Raft, placement: Placement) -> bool:
     )
 
 
-def hand_to_wanted_leader(raft: Raft, catalog: Catalog) -> bool:
+def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
     """Start a leadership transfer to the preferred leader if it has caught up. Return whether one started.
 
     A node that is drained or leaves takes any voter that is up, and waits for no move.
@@ -84,7 +84,7 @@ def hand_to_wanted_leader(raft: Raft, catalog: Catalog) -> bool:
     voters = placement.shard.voters
     targets = [node for node in voters if catalog.nodes[node].state == "up"] or [*voters[:1]]
     if catalog.nodes[raft.node].state == "up":
-        targets = targets[:1] if has_settled(raft, placement) else []
+        targets = targets[:1] if has_converged(raft, placement) else []
     for target in targets:
         progress = role.replication.progress.get(target)
         if progress is not None and progress.has_caught_up:

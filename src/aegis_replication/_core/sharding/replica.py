@@ -59,7 +59,7 @@ class ShardReplica(Replica):
         return self._saved.catalog.placements[self.group]
 
     @property
-    def may_steer(self) -> bool:
+    def may_reconcile(self) -> bool:
         """Whether this replica leads and no split is in progress. The members at a split bootstrap the new shard."""
         is_known = self._splitter is not None and self._splitter.term == self.raft.term
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
@@ -67,13 +67,13 @@ class ShardReplica(Replica):
     def report(self) -> ReplicaReport:
         """Return what the catalog's leader is told of this replica."""
         raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
-        has_settled = reconciliation.has_settled(raft, self._placement)
+        has_converged = reconciliation.has_converged(raft, self._placement)
         return ReplicaReport(
             keys=len(self.state),
             size_bytes=self.size_bytes,
             led_term=raft.term if raft.is_leader else 0,
-            settled_version=self._placement.version if has_settled else 0,
-            committed=EntryId(raft.term, raft.log.committed) if has_settled else NOTHING,
+            settled_version=self._placement.version if has_converged else 0,
+            committed=EntryId(raft.term, raft.log.committed) if has_converged else NOTHING,
             generation=self.state.generation,
             split_at=split_off.at if split_off else None,
             is_oversized=splitter is not None and splitter.is_oversized(self._saved.catalog),
@@ -106,7 +106,7 @@ class ShardReplica(Replica):
         if body is not None and not isinstance(body, Resolution):  # these name no keys
             command = encode_command(session, sequence, floor, Outdated())
         if self.full:
-            effects.replies.append(self._no_room(caller))
+            effects.replies.append(self._disk_full_reply(caller))
         elif reason := self.intake.add(command, caller, self.applied):
             effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
 

@@ -32,7 +32,7 @@ PENDING_MAX: Final = 1_024
 _CONNECTION: Final = -(2**62)
 """The connection number that identifies the resolver's own requests."""
 
-_SETTLING: Final = msgspec.msgpack.Decoder(Resolution)
+_RESOLUTION: Final = msgspec.msgpack.Decoder(Resolution)
 
 
 class Resolver:
@@ -118,7 +118,7 @@ class Resolver:
     def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
         """Give a settling command to a replica that leads, unless the same one is under way there."""
         try:
-            command = _SETTLING.decode(encoded)
+            command = _RESOLUTION.decode(encoded)
         except UNDECODABLE:
             return
         if len(self.pending) < PENDING_MAX and (replica.group, command) not in self.pending.values():

@@ -40,7 +40,7 @@ def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> Group
         config=shard_config(spec.config, catalog),
         limits=replace(spec.limits, waiting_read_bytes=read_bytes),
         bootstrap=None if placement.parent else first_configuration(placement),
-        introduction=shard_introduction(spec.introduction),
+        introduction=shard_peer_info(spec.introduction),
     )
 
 
@@ -85,6 +85,6 @@ def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
     return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
 
 
-def shard_introduction(introduction: PeerInfo) -> PeerInfo:
+def shard_peer_info(introduction: PeerInfo) -> PeerInfo:
     """Return the peer info passed to shards. The catalog chooses their leaders, so only priority 0 matters."""
     return replace(introduction, peer_address="", configuration=NOTHING, priority=min(introduction.priority, 1))

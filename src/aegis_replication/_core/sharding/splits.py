@@ -19,11 +19,11 @@ SPLITS_AT_ONCE: Final = 2
 """How many shards split for their size at the same time."""
 
 
-def note_splits(catalog: Catalog, survey: NodeReports) -> Catalog:
+def note_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the splits that have happened, and without the orders that found no middle."""
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
-        for told in filter(None, [survey.replica(node, shard) for node in placement.holders]):
+        for told in filter(None, [node_reports.replica(node, shard) for node in placement.holders]):
             if told.split_at is not None and told.generation == placement.shard.generation + 1:
                 new = max(placements) + 1
                 placements[shard], placements[new] = placement.split_at(told.split_at, new)
@@ -33,26 +33,32 @@ def note_splits(catalog: Catalog, survey: NodeReports) -> Catalog:
     return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
 
 
-def order_oversized(catalog: Catalog, survey: NodeReports) -> Catalog:
+def order_oversized(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with orders to split the shards that are too large, as far as they may split now."""
-    free = SPLITS_AT_ONCE - sum(2 * len(survey.copies(each)) > len(each.settled_voters) for each in _under_way(catalog))
-    for placement in oversized(catalog, survey):
-        if free > 0 and _has_capacity(catalog) and not _obstacle(placement, survey):
+    free = SPLITS_AT_ONCE - sum(
+        2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _under_way(catalog)
+    )
+    for placement in oversized(catalog, node_reports):
+        if free > 0 and _has_capacity(catalog) and not _obstacle(placement, node_reports):
             catalog, free = _ordered(catalog, placement, None), free - 1
     return catalog
 
 
-def oversized(catalog: Catalog, survey: NodeReports) -> Iterator[Placement]:
+def oversized(catalog: Catalog, node_reports: NodeReports) -> Iterator[Placement]:
     """Yield the shards that their leaders find too large."""
     for shard, placement in catalog.placements.items():
-        told = survey.replica(survey.leader(placement), shard)
+        told = node_reports.replica(node_reports.leader(placement), shard)
         if told is not None and told.is_oversized and told.generation == placement.shard.generation:
             yield placement
 
 
-def splitting(catalog: Catalog, survey: NodeReports) -> set[GroupId]:
+def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
     """Return the shards that are ordered to split or will be next, and those whose new part isn't settled yet."""
-    due = [each for each in oversized(catalog, survey) if _has_capacity(catalog) and not _obstacle(each, survey)]
+    due = [
+        each
+        for each in oversized(catalog, node_reports)
+        if _has_capacity(catalog) and not _obstacle(each, node_reports)
+    ]
     return {each.parent or each.shard.id for each in (*due, *_under_way(catalog))}
 
 
@@ -61,7 +67,7 @@ def _under_way(catalog: Catalog) -> list[Placement]:
     return [placement for placement in catalog.placements.values() if placement.split or placement.parent]
 
 
-def order_split(request: SplitShard, placement: Placement, catalog: Catalog, survey: NodeReports) -> Catalog:
+def order_split(request: SplitShard, placement: Placement, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with an operator's order. Raises InvalidArgument, ChangeRefused or ChangePending."""
     shard = placement.shard
     if request.generation < shard.generation:
@@ -71,7 +77,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, sur
         return catalog
     if not _has_capacity(catalog):
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
-    if obstacle := _obstacle(placement, survey):
+    if obstacle := _obstacle(placement, node_reports):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; ask again later")
     return _ordered(catalog, placement, at)
 
@@ -96,15 +102,15 @@ def _has_capacity(catalog: Catalog) -> bool:
     return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
 
 
-def _obstacle(placement: Placement, survey: NodeReports) -> str:
+def _obstacle(placement: Placement, node_reports: NodeReports) -> str:
     """Return why a shard can't be ordered to split now; "" if it can."""
     if placement.split is not None:
         return "it is splitting already"
-    if survey.leader(placement) is None:
+    if node_reports.leader(placement) is None:
         return "it has no leader"
     if not placement.is_settled:
         return "it is moving"
-    full = [node for node in survey.copies(placement) if not survey.has_capacity(node)]
+    full = [node for node in node_reports.copies(placement) if not node_reports.has_capacity(node)]
     return f"the disk of {full[0]} is full" if full else ""
 
 

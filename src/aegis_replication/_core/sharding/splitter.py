@@ -10,32 +10,32 @@ from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
-_REWEIGH_SHARE: Final = 8
+_REMEASURE_SHARE: Final = 8
 """A shard is measured again only after `split_bytes` divided by this number of bytes have been written."""
 
 
 class Splitter:
     """The work on splits during one term and generation. The next one begins from the catalog and the state."""
 
-    __slots__ = ("_counted", "_replica", "_state", "_weighing", "_written_bytes", "is_draining", "term")
+    __slots__ = ("_counted", "_replica", "_state", "_sizing", "_written_bytes", "is_draining", "term")
 
     def __init__(self, replica: Replica, state: ShardState) -> None:
         self._replica, self._state, self.term = replica, state, replica.raft.term
-        self._weighing: Sizing | None = None
-        # By how much the shard may have grown since the last weighing began, up to the entry `_counted`.
+        self._sizing: Sizing | None = None
+        # By how much the shard may have grown since the last sizing began, up to the entry `_counted`.
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
         # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
         self.is_draining = False
 
     def is_oversized(self, catalog: Catalog) -> bool:
         """Whether the shard should be split for its size."""
-        return self._weighing is not None and self._weighing.is_oversized(catalog.sharding.split_bytes)
+        return self._sizing is not None and self._sizing.is_oversized(catalog.sharding.split_bytes)
 
     @property
     def failed_order(self) -> int:
         """The number of the order for which the shard has no middle; 0 if there is none."""
-        weighing = self._weighing
-        return weighing.order if weighing is not None and weighing.is_done and weighing.middle is None else 0
+        sizing = self._sizing
+        return sizing.order if sizing is not None and sizing.is_done and sizing.middle is None else 0
 
     def advance(self, catalog: Catalog) -> bool:
         """Take the next step, and return whether one was taken. No earlier Split or Release may be unapplied."""
@@ -49,37 +49,37 @@ class Splitter:
         if state.split_off is not None:
             return is_handed_over(replica, catalog) and self._propose(Release())
         order = placement.split
-        if self._weigh(order, catalog):
+        if self._measure(order, catalog):
             return True
         if (
             order is None
             or replica.full
-            or not (placement.is_settled and reconciliation.has_settled(replica.raft, placement))
+            or not (placement.is_settled and reconciliation.has_converged(replica.raft, placement))
         ):
             return False
-        at = order.at or (self._weighing.middle if self._weighing else None)
+        at = order.at or (self._sizing.middle if self._sizing else None)
         if at is None:
             return False
         # If a lock is stuck, draining would block other transactions for as long as its primary shard is down.
         self.is_draining = replica.waits is not None and replica.waits.oldest_lock()[1] < STUCK_MS
         return not state.intents.prepared and self._propose(Split(catalog.sharding.strategy, at))
 
-    def _weigh(self, order: SplitOrder | None, catalog: Catalog) -> bool:
+    def _measure(self, order: SplitOrder | None, catalog: Catalog) -> bool:
         """Measure more keys if a split point is needed or the shard may be too large. Return whether any work ran."""
-        replica, weighing, limit = self._replica, self._weighing, catalog.sharding.split_bytes
+        replica, sizing, limit = self._replica, self._sizing, catalog.sharding.split_bytes
         self._written_bytes += replica.raft.log.bytes_between(self._counted, replica.applied)
         self._counted = replica.applied
-        if weighing is None or weighing.is_done:
-            size_bytes, number = (weighing.size_bytes, weighing.order) if weighing else (0, 0)
+        if sizing is None or sizing.is_done:
+            size_bytes, number = (sizing.size_bytes, sizing.order) if sizing else (0, 0)
             if order is None:
-                is_due = limit > 0 and self._written_bytes > max(limit - size_bytes, limit // _REWEIGH_SHARE)
+                is_due = limit > 0 and self._written_bytes > max(limit - size_bytes, limit // _REMEASURE_SHARE)
             else:
                 is_due = order.at is None and order.number != number
             if not is_due:
                 return False
-            weighing = self._weighing = Sizing(self._state, catalog.sharding.strategy, order.number if order else 0)
+            sizing = self._sizing = Sizing(self._state, catalog.sharding.strategy, order.number if order else 0)
             self._written_bytes = 0
-        weighing.advance()
+        sizing.advance()
         return True
 
     def _propose(self, command: Split | Release) -> bool:

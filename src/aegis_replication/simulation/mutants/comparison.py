@@ -11,7 +11,7 @@ from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 def _digest_late(
     advance: Any, comparison: StateComparison, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool
 ) -> None:
-    if comparison.is_at_work(applied):
+    if comparison.has_work(applied):
         applied = comparison._wanted
     advance(comparison, applied, now_ms, effects, is_whole=is_whole)
 

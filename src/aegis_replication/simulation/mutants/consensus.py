@@ -306,7 +306,7 @@ CONSENSUS = (
     Mutant(
         "unknown_called_dropped",
         "a deposed leader says that commands in its log had no effect",
-        (around(Replica, "_give_up", _drop_what_waits),),
+        (around(Replica, "_fail_pending", _drop_what_waits),),
     ),
     Mutant(
         "stale_snapshot_installed",

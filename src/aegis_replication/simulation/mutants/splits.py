@@ -94,7 +94,7 @@ SPLITS = (
     _mutant(
         "moved_during_split",
         "a shard changes its members while they are to found the new shard",
-        instead(ShardReplica, "may_steer", property(lambda replica: replica.raft.is_leader)),
+        instead(ShardReplica, "may_reconcile", property(lambda replica: replica.raft.is_leader)),
     ),
     _mutant(
         "versions_begin_anew",

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from aegis_replication._core.auth import rules
-from aegis_replication._core.auth.permissions import Objection, Permissions
+from aegis_replication._core.auth.permissions import Denial, Permissions
 from aegis_replication._core.auth.rights import Prefixes, Rights
 from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.protocol import wire
@@ -24,7 +24,7 @@ GENERATION = wire.GENERATION.pack(1)
 encode = msgspec.msgpack.encode
 
 
-def check(command: Any, session: bytes = OWN) -> Objection | None:
+def check(command: Any, session: bytes = OWN) -> Denial | None:
     return SHARDED.check(SHOP, wire.COMMAND, GENERATION + kv.encode_command(session, 1, 1, command))
 
 

@@ -137,7 +137,7 @@ def test_a_large_state_is_digested_a_piece_at_a_time() -> None:
     taken._wanted = 7
     pulled = []
 
-    while taken.is_at_work(7):
+    while taken.has_work(7):
         taken.advance(7, 0.0, cluster.hosts["a"].engine._effects, is_whole=True)
         pulled.append(machine.pulled)
 
@@ -161,7 +161,7 @@ def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None
         broken._wanted = entry
         broken.advance(entry, 0.0, effects, is_whole=True)
 
-    assert not broken.is_at_work(8)
+    assert not broken.has_work(8)
     assert [change.why for change in effects.changes] == [
         "the state can't be compared with that of other replicas: OSError('no room for a copy')"
     ]

@@ -150,7 +150,7 @@ class Gossip:
                 self.peers[node].heard_ms = now_ms
         elif is_round or new:
             self._log.send(connected if is_round else new, Seen(self._store.seen))
-        self._go_on_fetching(connected if has_capacity else [], now_ms)
+        self._continue_fetch(connected if has_capacity else [], now_ms)
         self.has_news = False
 
     def _forget(self, connected: list[NodeId], now_ms: float) -> None:
@@ -161,12 +161,12 @@ class Gossip:
             elif peer.copy is not None and now_ms - peer.copy.asked_ms > _FORGET_MS:
                 peer.copy = None
 
-    def _go_on_fetching(self, sources: list[NodeId], now_ms: float) -> None:
+    def _continue_fetch(self, sources: list[NodeId], now_ms: float) -> None:
         """Give up a fetch that gets no answer, begin one if a peer is ahead, and send the Wanted that is due."""
         fetch, seen = self._fetch, self._store.seen
         if fetch is not None:
-            is_in_vain = now_ms >= fetch.due_ms and fetch.tries >= (_COPY_TRIES if fetch.pieces else len(_RETRY_MS))
-            if is_in_vain or fetch.peer not in sources:
+            has_timed_out = now_ms >= fetch.due_ms and fetch.tries >= (_COPY_TRIES if fetch.pieces else len(_RETRY_MS))
+            if has_timed_out or fetch.peer not in sources:
                 sources = [node for node in sources if node != fetch.peer]
                 if fetch.peer in self.peers:
                     self.peers[fetch.peer].seen = {}
