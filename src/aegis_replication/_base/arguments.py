@@ -1,4 +1,4 @@
-"""Check arguments that callers pass: numbers of other libraries become Python's own, and text is no list."""
+"""Argument checks that convert other libraries' numbers to Python's, and reject a string in place of a list."""
 
 from collections.abc import Iterable
 from enum import Enum

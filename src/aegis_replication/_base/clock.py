@@ -1,4 +1,4 @@
-"""The clock of deadlines and leases: it never jumps, and it goes on while the machine sleeps."""
+"""The monotonic clock for deadlines and leases, which keeps running while the machine is suspended."""
 
 import sys
 import time
@@ -7,10 +7,10 @@ from typing import Final
 
 
 def _choose_clock() -> Callable[[], float]:
-    """Return the reader of a clock of this system that goes on while the machine sleeps.
+    """Return the reader of a clock of this system that continues while the machine sleeps.
 
     On Linux and macOS `time.monotonic` stands still then, and a leader that was suspended would believe in a lease that
-    ended long ago. On Windows it goes on.
+    ended long ago. On Windows it continues.
     """
     name = "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
     clock = getattr(time, name, None)

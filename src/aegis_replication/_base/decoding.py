@@ -12,7 +12,7 @@ _CHUNK_BYTES: Final = 1024 * 1024
 _MARK_BYTES: Final = 4
 MARK: Final = "\ufeff"
 UTF_8_CURE: Final = "save the file as UTF-8"
-# How files begin that hold no text, and how to get the text out of them.
+# The magic bytes of binary formats, with advice on extracting their text.
 _NO_TEXT: Final = {
     b"\x1f\x8b": "packed by gzip: unpack it first, as gunzip does",
     b"BZh91AY&SY": "packed by bzip2: unpack it first, as bunzip2 does",
@@ -63,7 +63,7 @@ def text_lines(
         rest = ""
         for line in io.StringIO(text, newline=""):
             if chunk and not line.endswith(("\n", "\r")):
-                rest = line  # goes on in the next chunk
+                rest = line  # continues in the next chunk
                 break
             number += 1
             if (found := _undecoded(line)) is not None:

@@ -1,4 +1,4 @@
-"""Close in a forked child what its parent's nodes and clients hold open.
+"""Closing the descriptors that a forked child inherits from its parent's nodes and clients.
 
 A fork copies every open descriptor. As long as a child kept its copies, a data directory would stay locked and a port
 taken after the parent has closed them, and the other end of a connection wouldn't learn that it has ended.
@@ -59,7 +59,7 @@ def let_go(descriptors: Iterable[int]) -> None:
 def belongs_to_parent(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(
-        f"this process was forked from process {process}, which has opened this: open or connect anew here"
+        f"this process was forked from process {process}, which has opened this: open or connect again here"
     )
 
 

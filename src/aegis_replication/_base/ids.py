@@ -1,4 +1,4 @@
-"""Names for the types of plain values: nodes, groups, terms, positions in the log, sessions."""
+"""Type aliases for nodes, groups, terms, log positions and sessions."""
 
 import re
 from typing import TypeAlias

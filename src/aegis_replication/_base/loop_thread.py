@@ -61,7 +61,7 @@ class LoopThread:
             work.close()
             if os.getpid() != self._process:
                 raise belongs_to_parent(self._process)
-            raise Unavailable("its thread has ended: open it anew")
+            raise Unavailable("its thread has ended: open it again")
         running = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:
             return running.result()

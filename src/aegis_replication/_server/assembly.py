@@ -1,4 +1,4 @@
-"""Nodes put together from their parts: disk, network, ports and machine."""
+"""Assembly of a node from its storage, transports, ports and state machine."""
 
 import contextlib
 import os
@@ -52,7 +52,7 @@ MachineLike: TypeAlias = Any
 async def make_node(config: NodeConfig) -> Node:
     """Return a node as `aegis node start` runs it, on its data directory and with ports for peers and clients.
 
-    It isn't started yet. But its ports are taken, so that it can tell the others which ones the system has chosen.
+    It isn't started yet. But its ports are bound, so that it can tell the others which ones the system has chosen.
     A new node that is to join a cluster waits here until that cluster has said its name and whether it is sharded.
     Raises StorageError when the directory can't be used, and ConfigError for a configuration that can't work.
     """
@@ -63,7 +63,7 @@ async def make_node(config: NodeConfig) -> Node:
     raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
     credentials, rescue_digest = preflight(config)
     with contextlib.ExitStack() as unless_made:
-        # First for a new directory: a start that fails for a port leaves none behind.
+        # For a new directory, bind first, so that a failed bind leaves no directory.
         ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
         is_new = not has_identity(config.node.data)
         is_sharded = is_new and bool(shards.given)
@@ -164,7 +164,7 @@ def port_makers(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[.
 
 
 def serve_health(node: Node, kind: TransportKind) -> None:
-    """Let the node's gRPC ports, if it has any, say whether it is alive and ready."""
+    """Report liveness and readiness on the node's gRPC ports, if it has any."""
     if kind == "tcp":
         return
     from aegis_replication.transport.grpc.ports import GrpcClientPort, GrpcPeerTransport
@@ -182,7 +182,7 @@ async def _wait_for_cluster(config: NodeConfig, credentials: Credentials | None)
 
 
 async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> tuple[Port, Port]:
-    """Take the ports for clients and for peers. `unless_made` closes them."""
+    """Bind the client and peer ports, and register their cleanup with `unless_made`."""
     clients = await take_port(config.node.listen, what="client address")
     unless_made.callback(clients.close)
     peers = await take_port(config.peer_listen, what="peer address")
@@ -191,7 +191,7 @@ async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> 
 
 
 def open_ports(node: Node) -> str:
-    """Return the addresses at which a running node listens, for people."""
+    """Return the addresses at which a running node listens, for display."""
     listed = [
         f"clients {with_scheme(port.kind, port.address)}"
         for port in node.client_ports
@@ -210,7 +210,7 @@ def credentials_of(node: Node) -> Credentials | None:
 class AdminPort(Protocol):
     """A port for operators' tools, beside those for clients and peers."""
 
-    address: str  # where it really listens, once started
+    address: str  # the bound address, once started
 
     async def start(self) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
@@ -279,7 +279,7 @@ def _importing_http(setting: str, listen: str) -> Iterator[None]:
 def open_storage(
     storage: StorageLike, cluster: str, node: NodeId, *, joins: bool = False, is_sharded: bool = False
 ) -> Storage:
-    """Open the storage that `storage` names. One that exists stays what it is.
+    """Open the storage that `storage` names. Existing storage keeps its identity.
 
     A new one is for a node that is to be added to a cluster if `joins`, and for a sharded cluster if `is_sharded`.
     Raises ConfigError, StorageError, DirectoryInUse or WrongIdentity.
@@ -307,7 +307,7 @@ def make_peer_info(
     client_address: str,
     peer_address: str,
 ) -> PeerInfo:
-    """Return what a node says of itself when it starts, on this storage and with this machine."""
+    """Return the peer info that a node with this storage and machine sends in its first handshakes."""
     founding = bootstrap_settings(shards, storage.identity)
     return PeerInfo(
         incarnation=storage.identity.incarnation,

@@ -1,4 +1,4 @@
-"""A node inside a program: started, stopped and started again on the same storage."""
+"""An embedded node, which can be stopped and restarted on the same storage."""
 
 import asyncio
 import logging
@@ -50,7 +50,7 @@ log = logging.getLogger("aegis.node")
 
 
 class LocalPorts(dict[str, LocalPort]):
-    """By node, the ports in memory of one cluster's nodes in this program."""
+    """The in-memory ports of one cluster's nodes in this process, by node."""
 
 
 _local_ports: "weakref.WeakValueDictionary[str, LocalPorts]" = weakref.WeakValueDictionary()
@@ -84,7 +84,7 @@ class EmbeddedNode:
 
     Peers with addresses are reached by `transport`, those without in this program. `addresses.listen` opens a port for
     clients of other programs, and `http` one for probes and monitoring. That one answers until `stop`, also when the
-    node has failed. `state_machine` is made anew at each start, so give a class rather than an instance. With
+    node has failed. `state_machine` is recreated at each start, so give a class rather than an instance. With
     `shards=None` the caller can only use a single group, and a sharded directory is refused.
     """
 
@@ -135,7 +135,7 @@ class EmbeddedNode:
         self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         # Called on the node's event loop when the node ends by itself.
         self.on_failed: Callable[[NodeFailed], None] | None = None
-        # Whether `raft.peers` is to name all members. Not in a LocalCluster that has grown: it names the founders.
+        # Whether `raft.peers` must name all members. In a LocalCluster that has grown, it names the initial voters.
         self.checks_peers = True
         self._check_advertised()
         self._exposed = _exposed_setting(raft, {"http": http, **msgspec.structs.asdict(self._addresses)})
@@ -162,7 +162,7 @@ class EmbeddedNode:
 
     @property
     def is_running(self) -> bool:
-        """Whether the node was started, and neither was stopped nor has ended by itself."""
+        """Whether the node was started, and neither was stopped nor has failed."""
         return self._is_started and self.node.failure is None
 
     @property
@@ -193,7 +193,7 @@ class EmbeddedNode:
         storage = self._kept or self._open_storage()
         if isinstance(storage, MemoryStorage):
             self._kept = storage
-        port: Port | None = None  # taken first, since the introduction names the one that the system has chosen
+        port: Port | None = None  # bound first: the peer info needs the port that the system chooses
         node: Node | None = None
         try:
             if self._addresses.listen:
@@ -247,7 +247,7 @@ class EmbeddedNode:
         return storage
 
     def _on_failed(self, reason: BaseException) -> None:
-        """Tell whoever set `on_failed` that the node has ended by itself."""
+        """Call `on_failed`, if it is set."""
         if self.on_failed is not None:
             self.on_failed(_node_failed(self.id, reason))
 
@@ -368,10 +368,10 @@ class EmbeddedNode:
 
 
 def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> None:
-    """Raise a node's `failure` at the end of a block that ends with `error`, unless that is an error of its own.
+    """Raise a node's `failure` at the end of a block, unless the block ends with an unrelated `error`.
 
-    The node's failure cancels the calls that the block awaits. So a cancellation that nobody asked of this task isn't
-    an error of its own.
+    The node's failure cancels the calls that the block awaits. So a cancellation that was not requested for this task
+    counts as related.
     """
     if failure is None:
         return
@@ -389,7 +389,7 @@ def _refuse_address(key: str, listen: str, setting: str, advertise: str) -> NoRe
 
 
 def _node_failed(node: NodeId, reason: BaseException) -> NodeFailed:
-    """Return the error for users when `node` has ended by itself."""
+    """Return the error for users when `node` has failed."""
     error = NodeFailed(
         f"node {node} has ended by itself: {type(reason).__name__}: {reason}. Mend the cause, then open it again"
     )

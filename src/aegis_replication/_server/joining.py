@@ -1,4 +1,4 @@
-"""Joining a running cluster: a new node asks it to be added, until it is a member."""
+"""Joining a running cluster: a new node repeats its request until it is a member."""
 
 import asyncio
 import logging

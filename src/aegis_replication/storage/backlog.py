@@ -1,4 +1,4 @@
-"""Writes for which a full disk has no room. They wait, in their order, until there is some."""
+"""The queue of writes that wait for space on a full disk."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -9,10 +9,10 @@ from aegis_replication.storage.base import Storage
 
 
 class Backlog:
-    """Stands between a host and its storage. Real and simulated nodes use the same.
+    """The write queue between a host and its storage, used by both real and simulated nodes.
 
     The host passes a function `write(writes)`, which writes to the storage. It returns whether nothing is left to do
-    for these writes, such as a flush, and raises DiskFull if there is no room.
+    for these writes, such as a flush, and raises DiskFull if there is no space.
     """
 
     __slots__ = ("_storage", "_told_bytes", "_waiting", "_write")
@@ -21,22 +21,22 @@ class Backlog:
         self._storage, self._write = storage, write
         # Writes that wait, oldest first. The storage has gathered the first already, and expects it again.
         self._waiting: deque[Sequence[LogWrite]] = deque()
-        # The room at the last call of `space_change`; None: the disk wasn't full.
+        # The space at the last call of `space_change`; None: the disk wasn't full.
         self._told_bytes: int | None = None
 
     def __bool__(self) -> bool:
-        """Does any write wait?"""
+        """Return whether any write is queued."""
         return bool(self._waiting)
 
     @property
     def is_full(self) -> bool:
-        """Was the disk full at the last call of `space_change`?"""
+        """Whether the disk was full at the last call of `space_change`."""
         return self._told_bytes is not None
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage, and return what the host's `write` returns.
 
-        False if the writes have to wait, for room or behind others that do.
+        False if the writes have to wait, for space or behind others that do.
         """
         if not self._waiting:
             try:
@@ -47,7 +47,7 @@ class Backlog:
         return False
 
     def retry(self) -> Iterator[tuple[Sequence[LogWrite], bool]]:
-        """Write what finds room now, in order. Yields the writes, and what the host's `write` has returned for them."""
+        """Retry the queued writes in order, while they fit. Yield each with the result of the host's `write`."""
         while self._waiting:
             try:
                 is_done = self._write(self._waiting[0])
@@ -56,7 +56,7 @@ class Backlog:
             yield self._waiting.popleft(), is_done
 
     def mark(self, *, durable: bool = True) -> bool:
-        """Write a mark as `Storage.mark` does. False, with nothing written, if writes wait or there is no room."""
+        """Write a mark as `Storage.mark` does. False, with nothing written, if writes wait or there is no space."""
         if self._waiting:
             return False
         try:
@@ -66,9 +66,9 @@ class Backlog:
         return True
 
     def space_change(self) -> tuple[int | None, str] | None:
-        """Return the room for entries if it has changed since the last call; None otherwise.
+        """Return the space for entries if it has changed since the last call; None otherwise.
 
-        The room is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as
+        The space is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as
         full, or "".
         """
         room_bytes = self._storage.room_bytes

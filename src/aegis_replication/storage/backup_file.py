@@ -1,6 +1,6 @@
 """The file of a backup: a description, then a snapshot's file for each group. docs/data-files.md has its format.
 
-Format 1 holds the only group of a cluster. Format 2 holds a catalog and its shards, each behind its length.
+Format 1 holds the only group of a cluster. Format 2 holds a catalog and its shards, each after its length.
 """
 
 import os
@@ -59,7 +59,7 @@ class BackupWriter:
         self._handle = -1
         self._offset = self._synced = 0
         self._head: BackupHead
-        # Of the group that is being written piece by piece: where its length stands, and its checksums.
+        # Of the group that is being written piece by piece: where its length is stored, and its checksums.
         self._part_offset = 0
         self._framing: Framing
 
@@ -105,7 +105,7 @@ class BackupWriter:
                 self._files.sync(self._handle)
                 self._synced = self._offset
         except OSError as error:
-            full = " The disk is full: make room." if is_full(error) else ""
+            full = " The disk is full: free some space." if is_full(error) else ""
             raise DiskFailed(f"{self._aside}: the backup can't be written: {error}.{full}") from error
 
     def finish(self) -> BackupHead:
@@ -175,7 +175,7 @@ class BackupReader:
         try:
             self.head, self._start = self._read_head(fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD.size))
             if (size := files.size(handle)) != self.size:
-                what = "it is cut off there" if size < self.size else "something was added behind it"
+                what = "it is cut off there" if size < self.size else "it has trailing data"
                 raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
             self.parts = self._find_parts()
         except BaseException:
@@ -281,7 +281,7 @@ class CorruptBackup(CorruptRecord):
 
 
 def is_backup(path: str | os.PathLike[str]) -> bool:
-    """Does the file begin as a backup does? Raises OSError if it can't be read."""
+    """Return whether the file begins like a backup. Raises OSError if it cannot be read."""
     refuse_stream(path)
     with open(path, "rb") as file:
         return file.read(len(_MAGIC)) == _MAGIC

@@ -1,4 +1,4 @@
-"""What a node needs of its disk, as protocols. A data directory implements them, and so does a storage in memory."""
+"""The storage protocols, implemented by data directories and by in-memory storage."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
@@ -28,7 +28,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     node: NodeId
     incarnation: int  # 64 random bits, drawn when the directory is made
     format_version: int = FORMAT_FIRST
-    joins: bool = False  # made to join a cluster: its node never begins one by itself
+    joins: bool = False  # created to join a cluster: its node never bootstraps one
     first_incarnation: int = 0  # the incarnation before a recovery, which the log still carries; 0: there was none
     was_sharded: bool = False  # the format was FORMAT_SHARDED before it rose
 
@@ -66,7 +66,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StorageStats(msgspec.Struct, frozen=True):
-    """What `status` shows of a node's disk."""
+    """The disk statistics in a node's status."""
 
     flushes: int
     flush_p50_ms: float
@@ -76,8 +76,8 @@ class StorageStats(msgspec.Struct, frozen=True):
     allocated_bytes: int  # what the directory takes on the disk
     segments: int
     filesystem: str
-    full: str = ""  # the reason for which the disk counts as full, and writes are refused; "" while there is room
-    reserve_bytes: int = 0  # room set aside for votes, and for writes that make room
+    full: str = ""  # why the disk counts as full and writes are refused; "" if it is not full
+    reserve_bytes: int = 0  # space reserved for votes, and for writes that free space
     free_bytes: int = 0  # of the file system, for this process; 0 with `size_bytes` if the system doesn't say
     size_bytes: int = 0  # of the file system
 
@@ -118,7 +118,7 @@ class SnapshotHold(Protocol):
         """Return up to `size` bytes of the file at `offset`. Raises DiskFailed."""
 
     def close(self) -> None:
-        """Let the file go."""
+        """Release the file."""
 
 
 class SnapshotReceiver(Protocol):
@@ -128,13 +128,13 @@ class SnapshotReceiver(Protocol):
         """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
 
         The bytes are verified as they come. A gap, a repetition or damaged bytes change nothing that was good before:
-        the offset says where to go on. It is 0 for a snapshot that isn't the one under way, and `total_bytes` when all
-        of the file is there and good: `keep` comes next. Raises WrongIdentity for a snapshot of another cluster or
-        group, and DiskFull when there is no room for it. After an error, here or in a flush, nothing of it is left.
+        the offset says where to continue. It is 0 for a snapshot that isn't the one in progress, and `total_bytes` when
+        all of the file is there and good: `keep` comes next. Raises WrongIdentity for a snapshot of another cluster or
+        group, and DiskFull when there is no space for it. After an error, here or in a flush, nothing of it is left.
         """
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
-        """Did a former process of this node leave a part of this snapshot that nobody has asked for yet?"""
+        """Return whether an earlier process left a partial file of this snapshot that is not yet in use."""
 
     def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
         """`reopen` and `verify_reopened` in one call."""
@@ -210,7 +210,7 @@ class Storage(Protocol):
 
     @property
     def identity(self) -> Identity:
-        """Whose data this is."""
+        """The identity of the data's owner."""
 
     @property
     def snapshots(self) -> SnapshotStore:
@@ -220,12 +220,12 @@ class Storage(Protocol):
     def room_bytes(self) -> int | None:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full.
 
-        Votes and writes that make room find some in the reserve. `maintain` checks whether there is room again.
+        Votes and writes that free space find some in the reserve. `maintain` checks whether there is space again.
         """
 
     @property
     def flushes(self) -> FlushPolicy:
-        """Decides how the log is flushed. Whoever has a clock tells it how long each flush took."""
+        """The log's flush policy. The host reports the duration of each flush to it."""
 
     def recover(self) -> dict[GroupId, RecoveredGroup]:
         """Read what was written before, and return it for each group. Must be called once, before the first write.
@@ -236,12 +236,12 @@ class Storage(Protocol):
 
     @property
     def notes(self) -> Sequence[str]:
-        """For people: what `recover` has corrected, and damage that doesn't matter."""
+        """Messages about the repairs made by `recover`, and about harmless damage."""
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Append all `writes`. With `durable` one flush makes them, and everything before them, durable on return.
 
-        Raises DiskFailed. After that nothing may be written or acknowledged. Raises DiskFull if there is no room.
+        Raises DiskFailed. After that nothing may be written or acknowledged. Raises DiskFull if there is no space.
         Nothing is lost then, and the same call has to succeed before any other write.
         """
 
@@ -276,7 +276,7 @@ class Storage(Protocol):
         """
 
     def stats(self) -> StorageStats:
-        """Return what `status` shows."""
+        """Return the disk statistics for the node's status."""
 
     def close(self) -> None:
         """Close all files, and let others open the directory."""

@@ -59,7 +59,7 @@ class DirectoryStorage:
         self._wal = Wal(files, f"{path}/{LOG_NAME}", identity, segment_bytes)
         self._recycler = Recycler(files, self._wal)
         self._is_recovered = False
-        # For people: what `recover` has corrected in the log.
+        # Messages about the repairs that `recover` made to the log.
         self._log_notes: list[str] = []
         # The type of the file system; "" until it is first asked for. It doesn't change.
         self._filesystem = ""
@@ -131,7 +131,7 @@ class DirectoryStorage:
 
     @property
     def notes(self) -> Sequence[str]:
-        """For people: what `recover` has corrected in log and snapshots, and damage that doesn't matter."""
+        """Messages about the repairs that `recover` made to the log and snapshots, and about harmless damage."""
         return [*self._log_notes, *self.snapshots.notes]
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
@@ -142,7 +142,7 @@ class DirectoryStorage:
         self._wal.write(writes, durable=durable)
 
     def _raise_format(self) -> None:
-        """Make it durable that the directory may hold objects. Raises DiskFull or DiskFailed."""
+        """Durably upgrade the directory to the format that allows objects. Raises DiskFull or DiskFailed."""
         identity = self.identity.with_objects()
         with self._wal.using_disk("raise the directory's format"):
             try:
@@ -150,7 +150,7 @@ class DirectoryStorage:
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                raise DiskFull(f"{self.path}: no room to raise its format: {cure_of(error)}") from error
+                raise DiskFull(f"{self.path}: no space to upgrade its format: {cure_of(error)}") from error
         self.identity = identity
 
     @property
@@ -202,7 +202,7 @@ class DirectoryStorage:
         return self._recycler.step()
 
     def stats(self) -> StorageStats:
-        """Return the figures of log, flushes and file system that `status` shows."""
+        """Return the metrics of log, flushes and file system that `status` shows."""
         wal, flushes = self._wal, self.flushes
         median_ms, p99_ms = flushes.percentiles_ms()
         free_bytes, size_bytes = self._files.space(self.path)
@@ -223,11 +223,11 @@ class DirectoryStorage:
         )
 
     def close(self) -> None:
-        """Write a mark behind the last batch, close all files, and unlock the directory. May be called again."""
+        """Write a mark after the last batch, close all files, and unlock the directory. May be called again."""
         if self._lock < 0:
             return
         try:
-            # No mark during a flush aside, either: it may fail, and nobody reads its answer any more.
+            # No mark during a background flush, either: it may fail, and nobody reads its answer any more.
             if self._is_recovered and not self._wal.has_failed and not self._wal.is_flushing_in_background:
                 # Without a mark the log is whole, too, but later damage of its last batch looks like an unfinished
                 # write.
@@ -301,7 +301,7 @@ def create_from_snapshots(
     files: Files | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
-    """Make a new data directory whose log begins behind the snapshots that `fill` saves in it.
+    """Make a new data directory whose log begins after the snapshots that `fill` saves in it.
 
     The directory has no identity until all of it is durable, and without one no node starts on it. Raises StorageError
     if it holds data already.
@@ -341,12 +341,12 @@ def _create(
 
 
 def holds_data(root: str) -> bool:
-    """Does the path hold what may be a node's data? True for anything but a directory, so that `open` can refuse it."""
+    """Return whether the path may hold a node's data. True for a non-directory, so that `open` can refuse it."""
     return os.path.lexists(root) and (not os.path.isdir(root) or bool({IDENTITY_NAME, LOG_NAME} & {*os.listdir(root)}))
 
 
 def has_identity(root: str | os.PathLike[str]) -> bool:
-    """Is the path a data directory already? If not, a node's start makes a new one there."""
+    """Return whether the path is already a data directory. If not, a starting node creates one there."""
     return os.path.exists(os.path.join(root, IDENTITY_NAME))
 
 
@@ -383,7 +383,7 @@ def write_identity(files: Files, root: str, identity: Identity) -> None:
 
 
 def read_identity(files: Files, root: str) -> Identity | None:
-    """Return whose directory this is; None if it has no identity file.
+    """Return the directory's identity; None if it has no identity file.
 
     Raises IncompatibleVersion for a later format, and CorruptRecord for a damaged file.
     """
@@ -418,7 +418,7 @@ def read_identity(files: Files, root: str) -> Identity | None:
 
 
 def known_identity(files: Files, root: str) -> Identity:
-    """Return whose directory this is. Raises StorageError if it has no identity, and what `read_identity` raises."""
+    """Return the directory's identity. Raises StorageError if it has no identity, and what `read_identity` raises."""
     found = read_identity(files, root)
     if found is None:
         raise StorageError(f"{root} holds no identity: it isn't the data directory of a node")

@@ -1,4 +1,4 @@
-"""An error of the disk ends the log: after it nobody knows what the disk holds."""
+"""Disk error handling: an error fails the log, because the disk's content is unknown afterwards."""
 
 import errno
 from collections.abc import Callable

@@ -43,7 +43,7 @@ _CANT_ALLOCATE = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)  # the system or
 
 
 class Files(Protocol):
-    """The calls. A handle is a small int, valid until it is closed. Paths are strings, their parts joined with '/'."""
+    """The file system interface. A handle is a small int, valid until closed. Paths are strings joined with '/'."""
 
     def make_directory(self, path: str) -> None:
         """Make one directory (0700) unless it exists. Its parent must exist."""
@@ -78,9 +78,9 @@ class Files(Protocol):
         """Write all buffers one after another at `offset`. The file grows if they reach past its end."""
 
     def allocate(self, handle: int, size: int) -> None:
-        """Make the file at least `size` bytes long, with zeros, and take the room for them on the disk.
+        """Make the file at least `size` bytes long, with zeros, and allocate space for them on the disk.
 
-        Later writes there need no more room on file systems that write in place. Where each write takes new blocks, it
+        Later writes there need no more space on file systems that write in place. Where each write takes new blocks, it
         may still find none.
         """
 
@@ -118,7 +118,7 @@ class RealFiles:
     """The files of the operating system. `Files` says what each call does.
 
     A data directory's owner keeps a few spare handles, from `lock` until that lock is closed. When the system refuses a
-    new handle, a spare one is closed for it. So the log goes on while connections use up all handles of the process.
+    new handle, a spare one is closed for it. So the log continues while connections use up all handles of the process.
     """
 
     __slots__ = ("_owned_lock", "_spares", "_sync_after_write")
@@ -185,7 +185,7 @@ class RealFiles:
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def pwritev(self, handle: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write all buffers at `offset`, going on after a short write."""
+        """Write all buffers at `offset`, continuing after a short write."""
         if len(buffers) > _BUFFERS_MAX:
             buffers = (b"".join(buffers),)
         total = sum(map(len, buffers))
@@ -199,7 +199,7 @@ class RealFiles:
             self.sync(handle)
 
     def allocate(self, handle: int, size: int) -> None:
-        """Take room for `size` bytes: by posix_fallocate where that works, else by writing zeros."""
+        """Allocate space for `size` bytes: by posix_fallocate where that works, else by writing zeros."""
         if hasattr(os, "posix_fallocate"):
             try:
                 os.posix_fallocate(handle, 0, size)
@@ -239,7 +239,7 @@ class RealFiles:
         handle = _open(path, flags | _FLAGS_ALWAYS, self._spares)
         try:
             _take_lock(handle, shared=owner is None)
-            if owner is not None:  # written in place: a file that is emptied first may find no room on a full disk
+            if owner is not None:  # written in place: a file that is emptied first may find no space on a full disk
                 _pwritev(handle, (owner.ljust(_OWNER_BYTES),), 0)
         except BaseException:
             os.close(handle)
@@ -307,7 +307,7 @@ if sys.platform == "win32":
 
     def _take_lock(handle: int, *, shared: bool) -> None:
         """Lock an open file. Raises BlockingIOError if another process has a lock that excludes this."""
-        # Far behind the owner's id, because a locked byte can't be read by others there.
+        # Far beyond the owner's id, because a locked byte can't be read by others there.
         os.lseek(handle, 1 << 30, os.SEEK_SET)
         try:
             msvcrt.locking(handle, msvcrt.LK_NBLCK, 1)
@@ -366,5 +366,5 @@ def _with_spares(spares: list[int], call: Callable[[], T]) -> T:
 
 
 def is_full(error: OSError) -> bool:
-    """Does the error say that the disk has no room left, or the user's quota?"""
+    """Return whether the error means that the disk is full or the user's quota is exhausted."""
     return error.errno in (errno.ENOSPC, getattr(errno, "EDQUOT", errno.ENOSPC))

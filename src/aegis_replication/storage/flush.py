@@ -1,7 +1,7 @@
-"""Flushing the log without holding up the event loop: inline while the disk is quick, else aside, in a helper process.
+"""Flushing the log without blocking the event loop: inline on a fast disk, otherwise in a helper process.
 
-No thread does it: after a flush a thread waits for the interpreter's lock while the loop is busy, and a process
-doesn't. The helper is used once it has answered. Until then, and after any trouble with it, flushes stay inline.
+A thread is not used, because it would wait for the GIL after each flush while the loop is busy. The helper is used once
+it has answered. Until then, and after it fails, flushes stay inline.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ Done: TypeAlias = Callable[[DiskFailed | None], None]
 
 _GREETING: Final = 0  # number of the first request, which has no files: its answer shows that the helper works
 _ANSWER_SECONDS: Final = 30.0  # for a new helper's first answer: Python itself may lie on the slow disk
-_PAUSE_SECONDS: Final = 60.0  # after trouble with a helper, before the next one is started; doubles each time
+_PAUSE_SECONDS: Final = 60.0  # backoff before a failed helper is restarted; doubles each time
 _PAUSE_SECONDS_MAX: Final = 3600.0
 _PYTHON = re.compile(r"(python|pypy|graalpy)[0-9.]*[a-z]?", re.IGNORECASE)
 
@@ -40,7 +40,7 @@ class FlushHelperError(Exception):
 
 
 def can_flush_in_background() -> bool:
-    """Can this system pass file descriptors between processes?"""
+    """Return whether this system can pass file descriptors between processes."""
     return hasattr(socket, "send_fds") and sys.platform != "win32"
 
 
@@ -159,7 +159,7 @@ class HelperProcess:
 
 
 class Flusher:
-    """Decides for a node whether the next flush is done inline, and does flushes aside."""
+    """Decides for a node whether the next flush is done inline, and does background flushes."""
 
     __slots__ = (
         "_done",
@@ -182,25 +182,25 @@ class Flusher:
         self._helper: HelperProcess | None = None
         # The timer for a new helper's first answer.
         self._first_answer: asyncio.TimerHandle | None = None
-        # When the next helper may be started (time.monotonic), and how long the pause after the next trouble is.
+        # When the next helper may start (time.monotonic), and the backoff after the next failure.
         self._try_at, self._pause_seconds = 0.0, _PAUSE_SECONDS
-        # Of the flush under way: what to call at its end, the position up to which it counts, and when it began.
+        # Of the flush in progress: what to call at its end, the position up to which it counts, and when it began.
         self._done: Done | None = None
         self._position = 0
         self._started = 0.0
 
     @property
     def is_inline(self) -> bool:
-        """Must the next flush be done inline, by `Storage.write` itself?"""
+        """Whether the next flush must be done inline, by `Storage.write` itself."""
         return self._policy.in_use == "inline"
 
     @property
     def waiting_seconds(self) -> float:
-        """For how long the flush that is under way aside has taken so far; 0 if there is none."""
+        """The elapsed time of the running background flush, or 0 if there is none."""
         return 0.0 if self._done is None else time.monotonic() - self._started
 
     def count_inline_flush(self, elapsed_ms: float) -> None:
-        """Note how long an inline flush took. Starts a helper if flushes are to be done aside from now on."""
+        """Record the duration of an inline flush. Start a helper if the policy switches to background flushes."""
         self._record(elapsed_ms)
         if self._policy.mode == "aside" and self._helper is None and time.monotonic() >= self._try_at:
             self._start_helper()
@@ -212,7 +212,7 @@ class Flusher:
             log.warning("node=%s: %s", self._storage.identity.node, change)
 
     def start(self, done: Done) -> None:
-        """Begin to flush aside all that was written so far. The loop calls `done` at the end. One flush at a time."""
+        """Start a background flush of all writes so far; only one may run. The loop calls `done` at its end."""
         assert self._done is None, "a flush is under way already"
         descriptors, self._position = self._storage.begin_flush()
         self._done, self._started = done, time.monotonic()
@@ -224,12 +224,12 @@ class Flusher:
             try:
                 self._helper.request(descriptors)
                 return
-            except FlushHelperError as trouble:
-                self._give_up_helper(str(trouble))
+            except FlushHelperError as problem:
+                self._give_up_helper(str(problem))
         self._loop.call_soon(self._flush_here)
 
     def _flush_here(self) -> None:
-        """Do the flush under way inline, because no helper can do it."""
+        """Do the flush in progress inline, because no helper can do it."""
         if self._done is None:
             return
         try:
@@ -240,7 +240,7 @@ class Flusher:
             self._end(None)
 
     def _end(self, error: DiskFailed | None) -> None:
-        """End the flush under way, and call its `done`."""
+        """End the flush in progress, and call its `done`."""
         done, self._done = self._done, None
         if done is None:
             return
@@ -276,8 +276,8 @@ class Flusher:
         assert self._helper is not None, "there is no helper"
         try:
             answers = self._helper.finished()
-        except FlushHelperError as trouble:
-            self._give_up_helper(str(trouble))
+        except FlushHelperError as problem:
+            self._give_up_helper(str(problem))
             self._flush_here()
             return
         if self._helper.has_answered and self._first_answer is not None:
@@ -295,12 +295,12 @@ class Flusher:
                 self._pause_seconds = _PAUSE_SECONDS
                 self._end(None)
 
-    def _give_up_helper(self, trouble: str) -> None:
-        """End the helper because of `trouble`, and flush inline until another one has answered."""
+    def _give_up_helper(self, problem: str) -> None:
+        """End the helper because of `problem`, and flush inline until another one has answered."""
         log.warning(
             "node=%s: the flush helper (process beside the node) %s: flushing inline; another is started in %.0f s",
             self._storage.identity.node,
-            trouble,
+            problem,
             self._pause_seconds,
         )
         self._try_at = time.monotonic() + self._pause_seconds
@@ -320,6 +320,6 @@ class Flusher:
             self._helper = None
 
     def close(self) -> None:
-        """End the helper. The end of a flush that is under way isn't reported."""
+        """End the helper. The end of a flush that is in progress isn't reported."""
         self._done = None
         self._forget_helper()

@@ -33,7 +33,7 @@ def serve(channel: socket.socket) -> None:
             if flags & socket.MSG_CTRUNC:  # some files didn't arrive, because this process may open no more
                 error_number = error_number or errno.EMFILE
             channel.sendall(ANSWER.pack(REQUEST.unpack(request)[0], error_number))
-        except ConnectionError:  # the node was killed with a flush under way
+        except ConnectionError:  # the node was killed with a flush in progress
             return
 
 

@@ -1,4 +1,4 @@
-"""The decision who flushes the log, the node itself or a helper process. It depends on how long flushes take."""
+"""The policy that chooses between inline and background flushes, based on flush latency."""
 
 from collections import deque
 from typing import Final, Literal, TypeAlias
@@ -12,7 +12,7 @@ LIMIT_MS: Final = 2.0
 
 _WINDOW: Final = 1024  # the last flushes, from which the 99th percentile is taken
 _ENOUGH: Final = 1000  # flushes that the window must hold before the 99th percentile counts
-_CALM: Final = 1024  # flushes aside before the first return to inline; doubles with each return
+_CALM: Final = 1024  # background flushes before the first return to inline; doubles with each return
 _CALM_MAX: Final = 65_536
 
 
@@ -53,7 +53,7 @@ class FlushPolicy:
         self._calm_needed = _CALM
 
     def record(self, elapsed_ms: float) -> str | None:
-        """Note how long a flush took. If that changes the mode, returns a message for people; None otherwise."""
+        """Note how long a flush took. If that changes the mode, returns a message; None otherwise."""
         window = self._window
         self.count += 1
         self.durations.observe(elapsed_ms / 1000.0)
@@ -76,7 +76,7 @@ class FlushPolicy:
         return None
 
     def _change(self, mode: FlushMode, why: str) -> str:
-        """Change the mode, begin a new window, and return the message for people."""
+        """Change the mode, begin a new window, and return the message."""
         self.mode = mode
         self._window.clear()
         self._over = self._since_change = 0

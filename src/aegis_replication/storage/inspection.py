@@ -38,7 +38,7 @@ from aegis_replication.storage.snapshots import FileSnapshots
 
 
 class RecordView(msgspec.Struct, frozen=True):
-    """One record of the log, for people. Fields that don't apply to its type are 0 or empty."""
+    """One record of the log, for display. Fields that don't apply to its type are 0 or empty."""
 
     position: str  # "segment:offset", as in the segment's file name and byte
     type: str
@@ -175,7 +175,7 @@ class Inspection:
             )
         if chain.leftovers:
             path, offset = self._segments.path_of(segment_of(chain.end)), offset_of(chain.end)
-            text = f"the log ends here; {len(chain.leftovers)} records of unfinished writes lie behind it"
+            text = f"the log ends here; {len(chain.leftovers)} records of unfinished writes follow"
             findings.append(Finding(TORN, path, offset, text))
 
     def _verify_snapshots(self) -> tuple[list[Finding], dict[GroupId, SnapshotMeta]]:
@@ -250,7 +250,7 @@ class Inspection:
 
 
 def view(record: ChainRecord) -> RecordView:
-    """Return a record in a form for people."""
+    """Return a record in a form for display."""
     header, value = record.header, decode_record(record)
     shown = RecordView(
         position=show_position(record.position),

@@ -13,7 +13,7 @@ from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, 
 from aegis_replication.storage.records import NO_PLACE, BaseBody, Place, Position, RecordType, position_of, segment_of
 
 NeededRecord: TypeAlias = tuple[GroupId, RecordType, LogIndex]
-"""Group, type, and an entry's index: a record that must be written anew before its segment can be used again."""
+"""Group, type, and an entry's index: a record that must be rewritten before its segment can be reused."""
 
 _first = itemgetter(0)
 
@@ -27,7 +27,7 @@ class GroupRecords:
         self.hard_state: HardState | None = None
         # The record that holds it.
         self.hard_place: Place = NO_PLACE
-        # The entry before the first one held. Only rises.
+        # The entry before the first one held. Never decreases.
         self.base: EntryId = NOTHING
         # The newest snapshot that the log knows of.
         self.snapshot: SnapshotMeta | None = None
@@ -66,7 +66,7 @@ class GroupRecords:
             reset = reset or (held is not None and held != snapshot.term)
             if reset or snapshot.index > self.last_index or not write.forget_below:
                 assert snapshot.index >= base.index or not reset, (
-                    f"group {write.group}: would start over at snapshot {snapshot.id}, behind the log's base {base}"
+                    f"group {write.group}: would start over at snapshot {snapshot.id}, before the log's base {base}"
                 )
                 base = max(base, snapshot.id)
         last = base.index if reset else max(base.index, self.last_index)
@@ -177,7 +177,7 @@ class LiveRecords:
             records.terms.pop()
 
     def move_entry(self, records: GroupRecords, index: LogIndex, position: Position, size: int) -> None:
-        """Enter the new place of an entry that was written anew, and is whole there."""
+        """Enter the new place of an entry that was rewritten, and is whole there."""
         at = index - records.base.index - 1
         self._subtract_bytes(records.places[at], records.sizes[at])
         self._add_bytes(position, size)
@@ -185,7 +185,7 @@ class LiveRecords:
         records.damaged.discard(index)
 
     def has_damage_in(self, segment: int) -> bool:
-        """Does the segment hold a needed entry that is damaged?"""
+        """Return whether the segment holds a live entry that is damaged."""
         return any(
             segment_of(records.places[index - records.base.index - 1]) == segment
             for records in self.groups.values()
@@ -193,7 +193,7 @@ class LiveRecords:
         )
 
     def needed_in(self, segment: int) -> list[NeededRecord]:
-        """Return what the segment holds that is needed, group by group."""
+        """Return the segment's live records, group by group."""
         needed: list[NeededRecord] = []
         entry = RecordType.FRAME
         for group in sorted(self.groups):

@@ -112,7 +112,7 @@ class MemoryStorage:
         return False
 
     def stats(self) -> StorageStats:
-        """Return what `status` shows."""
+        """Return the storage statistics for the node's status."""
         size = self._live.total_bytes + self.snapshots.total_bytes
         return StorageStats(self.flushes.count, 0.0, 0.0, "memory", size, size, 0, "memory")
 

@@ -1,4 +1,4 @@
-"""Room for the next writes: segments that are prepared ahead, one in reserve, and what is left on a full disk."""
+"""Preallocation of log segments, the reserve segment, and the space that remains on a full disk."""
 
 import math
 from collections import deque
@@ -18,10 +18,10 @@ _VALUE_BYTES: Final = 512  # the most that a record of the log itself takes, bes
 
 
 class Preallocation:
-    """The prepared segments behind the current one, and the reserve.
+    """The prepared segments after the current one, and the reserve.
 
-    The reserve is a file that becomes a segment when a full disk has no other room. It serves votes, and writes that
-    make room.
+    The reserve is a file that becomes a segment when a full disk has no other space. It serves votes, and writes that
+    free space.
     """
 
     __slots__ = ("_segments", "full", "is_slow", "ready")
@@ -30,9 +30,9 @@ class Preallocation:
         self._segments = segments
         # Ids of prepared segments, in the order in which they will be written.
         self.ready: deque[int] = deque()
-        # The reason for which the disk counts as full, for people; "" while it doesn't.
+        # The reason for which the disk counts as full, for display; "" while it doesn't.
         self.full = ""
-        # Whether the disk is so slow that the log is flushed aside. Flushes of the next segment would hold up the loop.
+        # Whether the disk is slow enough for background flushes. Flushing the next segment would block the loop.
         self.is_slow = False
 
     @property
@@ -44,7 +44,7 @@ class Preallocation:
         """Return how many bytes may be written on a full disk without using the reserve; None if it isn't full.
 
         `rest_bytes` is what the current segment has left. While the reserve is in use the result is 0: the rest is
-        for votes, and for writes that make room.
+        for votes, and for writes that free space.
         """
         if not self.full:
             return None
@@ -64,9 +64,9 @@ class Preallocation:
         return DiskFull(self.full)
 
     def prepare(self, writes: Sequence[LogWrite], end: Position, limit: int) -> None:
-        """Prepare the segments that `writes` will need. Raises DiskFull if there is no room for them.
+        """Prepare the segments that `writes` will need. Raises DiskFull if there is no space for them.
 
-        Their first record goes to position `end`, in a segment with room up to offset `limit`.
+        Their first record goes to position `end`, in a segment with space up to offset `limit`.
         """
         sizes = []
         for write in writes:
@@ -87,7 +87,7 @@ class Preallocation:
             self.prepare_next(segment)
 
     def prepare_next(self, current: int) -> None:
-        """Prepare one more segment at once, out of the reserve if there is no other room.
+        """Prepare one more segment at once, out of the reserve if there is no other space.
 
         Raises DiskFull if the reserve is in use already. `current` is the id of the segment being written.
         """
@@ -100,7 +100,7 @@ class Preallocation:
                 raise full from error
             try:
                 self._segments.use_reserve(following)
-            except OSError as refused:  # some file systems never write in place, and need room even for the reserve
+            except OSError as refused:  # some file systems never write in place, and need space even for the reserve
                 raise self.note_full(refused) from refused
         self.ready.append(following)
 
@@ -108,7 +108,7 @@ class Preallocation:
         """Do one step towards a reserve and a next segment. Returns whether one was due. Raises DiskFull.
 
         The next segment is filled with zeros in steps that stay a quarter ahead of the writer. Filled at once, it would
-        hold up the flushes of every node on this disk. On a slow disk only its room is taken, with one call.
+        block the flushes of every node on this disk. On a slow disk only its space is allocated, with one call.
         """
         segments = self._segments
         try:

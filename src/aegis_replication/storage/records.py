@@ -22,7 +22,10 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
 
 Position: TypeAlias = int
-"""Where a record stands in the log: segment id << 32 | offset in the segment. Only rises; none is used twice."""
+"""Where a record is stored in the log: segment id << 32 | offset in the segment.
+
+Never decreases; none is used twice.
+"""
 
 Place: TypeAlias = tuple[Position, int]
 """The position of a record, and how many bytes it takes there."""
@@ -32,7 +35,7 @@ NO_PLACE: Final[Place] = (0, 0)
 
 MAGIC: Final = 0x4C52_4741  # "AGRL"
 ALIGNMENT: Final = 16
-CARRIED: Final = 1  # flag: an older entry that was written anew; it replaces no other
+CARRIED: Final = 1  # flag: an older entry that was rewritten; it replaces no other
 
 # magic, segment, offset, type, flags, reserved, flushed before, body bytes, previous record's checksum, body's checksum
 FIELDS = Layout("<IIIBBHQIII")
@@ -55,7 +58,7 @@ class RecordType(IntEnum):
     BASE = 3  # the entry before a group's first one, and the snapshot that holds what came before
     MARK = 4  # empty: everything before it was flushed
     FIRST = 5  # the lowest segment that the log still needs
-    END = 6  # empty: the log goes on in the next segment
+    END = 6  # empty: the log continues in the next segment
     GONE = 7  # a group has left this node: none of its earlier records counts
 
 
@@ -75,7 +78,7 @@ def offset_of(position: Position) -> int:
 
 
 def show_position(position: Position) -> str:
-    """Return a position for people, such as "7:4096"."""
+    """Return a position for display, such as "7:4096"."""
     return f"{position >> 32}:{position & 0xFFFF_FFFF}"
 
 
@@ -153,7 +156,7 @@ def join_record(header: bytes, body: bytes) -> bytes:
 
 
 def read_header(seed: int, segment: int, data: bytes, offset: int) -> Header | None:
-    """Return the header at `offset` of a segment; None unless a whole one stands there that was written for there."""
+    """Return the header at `offset` of a segment; None unless it is intact and was written for that position."""
     if offset + HEADER_BYTES > len(data):
         return None
     magic, of_segment, of_offset, type_, flags, _, flushed_before, body_bytes, previous, body_checksum = (
@@ -170,12 +173,12 @@ def read_header(seed: int, segment: int, data: bytes, offset: int) -> Header | N
 
 
 def is_in_place(of_segment: int, of_offset: int, segment: int, offset: int) -> bool:
-    """Was a record written for the place where it was found? If not, it is left from an earlier use of the segment."""
+    """Return whether a record was written for its position. If not, it remains from the segment's earlier use."""
     return of_segment == segment and of_offset == offset
 
 
 def follows(header: Header, previous: int | None) -> bool:
-    """Was the record written right after the one with checksum `previous`? True if that one isn't known (None)."""
+    """Return whether the record directly follows the one with checksum `previous`. True if `previous` is None."""
     return previous is None or header.previous == previous
 
 
@@ -191,7 +194,7 @@ def body_fault(header: Header, data: bytes) -> tuple[str, str] | None:
     if found != header.body_checksum:
         return f"a body with checksum {header.body_checksum:08x}", f"{found:08x}"
     if any(data[after : header.end]):
-        return "zero bytes behind the body", data[after : header.end].hex()
+        return "zero bytes after the body", data[after : header.end].hex()
     return None
 
 
@@ -213,7 +216,7 @@ def later_headers(seed: int, segment: int, data: bytes, offset: int) -> list[Hea
 
 
 class HardStateBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a HARD_STATE record: a group's term and vote, and the origin of its cluster."""
+    """The body of a HARD_STATE record: a group's term and vote, and its cluster id."""
 
     group: GroupId
     term: Term
@@ -232,7 +235,7 @@ class HardStateBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BaseBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a BASE record: the group's log begins behind entry (term, index).
+    """The body of a BASE record: the group's log begins after entry (term, index).
 
     `snapshot` holds what came before. With `reset`, nothing is left of what the log held of the group.
     """

@@ -1,4 +1,4 @@
-"""Reading a log back: where it ends, whether an unfinished write or damage is there, and what each group has.
+"""Log recovery: finding the log's end, telling torn writes from damage, and rebuilding each group.
 
 `Chain` reads the records and proves each by the one before it. `replay` makes the state of all groups of them. Neither
 changes anything on the disk. docs/data-files.md, "Reading the log back", has the rules.
@@ -61,7 +61,7 @@ class ChainRecord(NamedTuple):
 
     @property
     def position(self) -> Position:
-        """Where the record stands."""
+        """Where the record is stored."""
         return position_of(self.header.segment, self.header.offset)
 
     @property
@@ -77,7 +77,7 @@ class Chain:
     """
 
     def __init__(self, segments: Sequence[int], load: Load, seed: int, path_of: Callable[[int], str]) -> None:
-        """`segments` are ids, rising without a gap. `seed` is that of the directory's checksums."""
+        """`segments` are ids, ascending without a gap. `seed` is that of the directory's checksums."""
         self._segments, self._load, self._seed, self._path_of = segments, load, seed, path_of
         # Where the next record belongs.
         self.end: Position = position_of(segments[0], RECORDS_START)
@@ -86,17 +86,17 @@ class Chain:
         self.last_type = 0
         # What was expected at `end`, and what was found there.
         self.fault = ("", "")
-        # Headers behind `end` that were written for the place where they stand.
+        # Headers after `end` that were written for the place where they stand.
         self.leftovers: list[Header] = []
-        # Records before `end` that aren't as they were written, and of which enough is known to go on.
+        # Records before `end` that aren't as they were written, and of which enough is known to continue.
         self.damage: list[Damage] = []
         # The position up to which the log was flushed when the last record was written.
         self._flushed: Position = 0
-        # The highest such position that any record behind the present one is known to name.
+        # The highest such position that any record after the present one is known to name.
         self._flushed_at_last: Position = 0
 
     def __iter__(self) -> Iterator[ChainRecord]:
-        """Yield the records in order. Raises CorruptRecord if the log goes on in a segment that doesn't exist."""
+        """Yield the records in order. Raises CorruptRecord if the log continues in a segment that doesn't exist."""
         for count, segment in enumerate(self._segments, start=1):
             data = self._load(segment)
             offset = RECORDS_START
@@ -147,10 +147,10 @@ class Chain:
             raw, position = data[offset:end], position_of(segment, offset)
             if following is None:
                 return None
-            mended = repair_header(self._seed, position, raw, self.previous, self._flushed, following)
-            if mended is None:
+            repaired = repair_header(self._seed, position, raw, self.previous, self._flushed, following)
+            if repaired is None:
                 return None
-            record = mended
+            record = repaired
         body = record.data[HEADER_BYTES : HEADER_BYTES + record.header.body_bytes]
         kind = _kind_of(record)
         if not record.is_whole and kind in (None, Kind.CONFIGURATION):
@@ -164,7 +164,7 @@ class Chain:
         return ChainRecord(record.header, body, is_damaged=not record.is_whole)
 
     def _was_flushed(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> bool:
-        """Does a later record prove that the bytes at `offset` were flushed? If not, they are an unfinished write."""
+        """Return whether a later record proves that `offset` was flushed. If not, the bytes are a torn write."""
         position = position_of(segment, offset)
         if position >= self._flushed_at_last:
             headers = self._headers_after(segment, data, offset, later)
@@ -174,7 +174,7 @@ class Chain:
         return True
 
     def _next_header(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> tuple[Header | None, int]:
-        """Return the next whole header behind `offset`, and where the record at `offset` ends if that one follows."""
+        """Return the next whole header after `offset`, and where the record at `offset` ends if that one follows."""
         in_segment = later_headers(self._seed, segment, data, offset + 1)
         if in_segment:
             return in_segment[0], in_segment[0].offset
@@ -218,14 +218,14 @@ def decode_record(record: ChainRecord) -> Entry | Body | None:
 def proof_of_flush(end: Position, leftovers: Sequence[Header]) -> Header | None:
     """Return a later record whose writer had flushed past `end`, which proves that the bytes there are damaged.
 
-    None if there is no such record: an unfinished write ended there. Valid records behind it prove nothing by
+    None if there is no such record: an unfinished write ended there. Valid records after it prove nothing by
     themselves, since unflushed writes reach the disk in any order.
     """
     return next((header for header in leftovers if header.flushed_before > end), None)
 
 
 class RecoveredRecords:
-    """What the records read so far say of one group. Entries may be missing in between."""
+    """The state of one group from the records read so far. Its entries may have gaps."""
 
     __slots__ = ("base", "base_place", "damaged", "entries", "hard_place", "hard_state", "highest", "snapshot")
 
@@ -244,7 +244,7 @@ class RecoveredRecords:
         self.damaged: dict[LogIndex, Position] = {}
 
     def as_group(self) -> RecoveredGroup:
-        """Return what a node starts with. No entry may be missing."""
+        """Return the recovered group. No entry may be missing."""
         entries = [self.entries[index][0] for index in range(self.base.index + 1, self.highest + 1)]
         return RecoveredGroup(
             self.hard_state or HardState(), self.base, entries, self.snapshot, tuple(sorted(self.damaged))
@@ -265,7 +265,7 @@ class Replay:
 
     def __init__(self) -> None:
         self.groups: dict[GroupId, RecoveredRecords] = {}
-        # Groups with a GONE record. Those that are in `groups`, too, have begun anew since.
+        # Groups with a GONE record. Those that are in `groups`, too, have begun again since.
         self.gone: set[GroupId] = set()
         # The lowest segment that the log still needs, as its last FIRST record says.
         self.first_segment = 1

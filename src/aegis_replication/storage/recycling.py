@@ -44,7 +44,7 @@ class _Announcement(NamedTuple):
 
 
 class _Carrying:
-    """What is still to be carried out of the oldest segment, which is open for reading."""
+    """The records still to be carried forward from the oldest segment, which is open for reading."""
 
     __slots__ = ("handle", "needed", "segment")
 
@@ -196,7 +196,7 @@ class Recycler:
         return True
 
     def _carry(self, carrying: _Carrying) -> None:
-        """Write some of the oldest segment's needed records anew at the log's end."""
+        """Rewrite some of the oldest segment's needed records at the log's end."""
         oldest, carried = carrying.segment, 0
         while carrying.needed and carried < _CARRY_STEP_BYTES:
             group, type_, index = carrying.needed.popleft()
@@ -214,7 +214,7 @@ class Recycler:
             self.stop()
 
     def _carry_hard_state(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
-        """Write the hard state anew if it still stands in segment `oldest`. Returns how many bytes that took."""
+        """Rewrite the hard state if it is still stored in segment `oldest`. Returns how many bytes that took."""
         position, size = records.hard_place
         state = records.hard_state
         if segment_of(position) != oldest or state is None:
@@ -224,7 +224,7 @@ class Recycler:
         return size
 
     def _carry_base(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
-        """Write the base anew if it still stands in segment `oldest`. Returns how many bytes that took."""
+        """Rewrite the base if it is still stored in segment `oldest`. Returns how many bytes that took."""
         position, size = records.base_place
         if segment_of(position) != oldest:
             return 0
@@ -234,7 +234,7 @@ class Recycler:
         return size
 
     def _carry_entry(self, handle: int, oldest: int, group: GroupId, records: GroupRecords, index: LogIndex) -> int:
-        """Write an entry anew if it is needed and still stands in segment `oldest`. Returns how many bytes that took.
+        """Rewrite an entry if it is needed and is still stored in segment `oldest`. Returns how many bytes that took.
 
         The log fails if the entry turns out to be damaged: only a start can have it repaired by other members.
         """

@@ -1,7 +1,7 @@
-"""Finding out what a damaged record was, from its checksums and from the records before and after it.
+"""Reconstruction of a damaged record from its checksums and its neighbours.
 
-A record's own checksum stands twice on the disk: in itself, and in the record that follows. So a header can be guessed
-from what must stand in it, and a guess counts only if it has the checksum that the next record names.
+A record's own checksum is stored twice on the disk: in itself, and in the record that follows. So a header can be
+guessed from what must stand in it, and a guess counts only if it has the checksum that the next record names.
 
 Payloads, which no header covers, are never guessed. Of thousands of guesses one may have the right checksum by chance,
 and nothing else on this disk could show that it is wrong. The other members have the payloads.
@@ -33,18 +33,18 @@ _LENGTH_AT: Final = range(24, 28)  # where the fields say how long the body is
 
 
 class Damage(NamedTuple):
-    """A record that isn't as it was written, and of which enough is known to go on."""
+    """A damaged record of which enough is known to continue recovery."""
 
     path: str
     offset: int
-    expected: str  # with `found`: what is wrong, for people
+    expected: str  # with `found`: what is wrong, for display
     found: str
     is_whole: bool  # all of the record is known; otherwise it is an entry of which only the head is known
     data: bytes | None  # the bytes to write at `offset`; None if they are there already or aren't known for certain
 
 
 class RepairedRecord(NamedTuple):
-    """A record as it must have been."""
+    """A reconstructed record."""
 
     header: Header
     data: bytes  # header, body and padding
@@ -53,7 +53,7 @@ class RepairedRecord(NamedTuple):
 
 
 def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
-    """Write damaged records anew in their places, durably, where they are known. Returns a line for people on each."""
+    """Durably rewrite the reconstructed records in place. Return a message for each damaged record."""
     notes = []
     for each in damage:
         if each.data is not None:
@@ -68,7 +68,7 @@ def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
 
 
 def repair_padding(header: Header, raw: bytes) -> RepairedRecord:
-    """Return a record whose header is right. It is whole if only the zeros behind its body were wrong."""
+    """Return a record whose header is right. It is whole if only the zeros after its body were wrong."""
     body = raw[HEADER_BYTES : HEADER_BYTES + header.body_bytes]
     is_whole = _is_right(header, body)
     return RepairedRecord(header, join_record(raw[:HEADER_BYTES], body) if is_whole else raw, is_whole)
@@ -84,7 +84,7 @@ def repair_header(
     """
     fields = bytearray(raw[:FIELDS_BYTES])
     body = bytearray(raw[HEADER_BYTES:])
-    # Its place and the checksum of the record before it are known, whatever stands there.
+    # Its place and the checksum of the record before it are known, whatever is stored there.
     _, _, _, type_, flags, _, flushed_before, body_bytes, named, body_checksum = FIELDS.unpack(fields)
     known = (MAGIC, segment_of(position), offset_of(position))
     named = named if previous is None else previous
@@ -104,25 +104,25 @@ def repair_header(
         if header is not None:
             is_whole = _is_right(header, bytes(body[: header.body_bytes]))
             if is_whole or header.type == RecordType.FRAME:
-                return _mended(guess, header, body, is_whole=is_whole)
-    # A single turned bit is corrected. Two or three can't be mistaken for one, since fewer than five turned bits always
-    # change a checksum over so few bytes. Any other changed byte may fit by chance, so it only tells which entry this
-    # is. If that is wrong, no other member has such an entry, and this one is never repaired.
+                return _repaired(guess, header, body, is_whole=is_whole)
+    # A single flipped bit is corrected. Two or three can't be mistaken for one, since fewer than five flipped bits
+    # always change a checksum over so few bytes. Any other changed byte may fit by chance, so it only tells which entry
+    # this is. If that is wrong, no other member has such an entry, and this one is never repaired.
     fitting: RepairedRecord | None = None
     for changed, rest, is_bit in _with_one_byte_changed(seed, fields, body, after.previous):
         header = _matching_header(seed, changed, rest, len(raw), after.previous)
         if header is not None and _is_right(header, bytes(rest[: header.body_bytes])):
             if is_bit:
-                return _mended(bytes(changed), header, rest, is_whole=True)
+                return _repaired(bytes(changed), header, rest, is_whole=True)
             if header.type == RecordType.FRAME:
-                fitting = _mended(bytes(changed), header, rest, is_whole=False)._replace(is_sure=False)
+                fitting = _repaired(bytes(changed), header, rest, is_whole=False)._replace(is_sure=False)
     return fitting
 
 
 def _with_one_byte_changed(
     seed: int, fields: bytearray, body: bytearray, checksum: int
 ) -> Iterator[tuple[bytearray, bytearray, bool]]:
-    """Yield (fields, body, whether a single bit was turned) for each change of one byte that leads to `checksum`.
+    """Yield (fields, body, whether a single bit was flipped) for each change of one byte that leads to `checksum`.
 
     Changed are the fields, and the part of the body that their checksum covers.
     """
@@ -157,13 +157,13 @@ def _matching_header(
     return Header(segment, offset, type_, flags, flushed_before, body_bytes, previous, body_checksum, checksum)
 
 
-def _mended(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> RepairedRecord:
+def _repaired(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> RepairedRecord:
     """Join a record from guessed fields and its body."""
     head = fields + header.checksum.to_bytes(4, "little")
     return RepairedRecord(header, join_record(head, bytes(body[: header.body_bytes])), is_whole)
 
 
 def _is_right(header: Header, body: bytes) -> bool:
-    """Is `body` the one that the header was written for?"""
+    """Return whether `body` matches the header."""
     at_start = header._replace(offset=0)
     return body_fault(at_start, bytes(HEADER_BYTES) + body) is None

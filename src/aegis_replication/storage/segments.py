@@ -5,7 +5,7 @@ A segment's size never changes, and its blocks are written before they are used.
 * `0000000007.wal` is part of the log. It gets this name only after a header that says the same was flushed.
 * `0000000003.free` holds nothing that is needed.
 * `fill.tmp` is being filled with zeros.
-* `reserve` is room for one more segment, set aside for a full disk.
+* `reserve` is space for one more segment, reserved for a full disk.
 """
 
 import contextlib
@@ -80,7 +80,7 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
     if after + _CHECKSUM.size > _HEADER_BYTES or checksum != _CHECKSUM.unpack_from(data, after)[0]:
         raise CorruptRecord(path, 0, "a segment header with a right checksum", f"checksum {checksum:08x}")
     if any(data[after + _CHECKSUM.size :]):
-        raise CorruptRecord(path, after + _CHECKSUM.size, "zero bytes behind the segment's header", "others")
+        raise CorruptRecord(path, after + _CHECKSUM.size, "zero bytes after the segment's header", "others")
     if version > FORMAT_VERSION:
         raise IncompatibleVersion(
             f"{path} has format {version}, this program knows 1 to {FORMAT_VERSION}: start a later program on it"
@@ -121,7 +121,7 @@ class SegmentFiles:
         self._filling, self._filled = -1, 0
         # Segments whose header is damaged, and known from their first record.
         self.damage: dict[int, Damage] = {}
-        # Whether room for one more segment is set aside.
+        # Whether space for one more segment is reserved.
         self.has_reserve = False
 
     @property
@@ -134,7 +134,7 @@ class SegmentFiles:
         return f"{self.path}/{segment:010}.wal"
 
     def find(self, *, read_only: bool = False) -> list[int]:
-        """Return the ids of the log's segments, rising. Raises CorruptRecord if one is missing in between.
+        """Return the ids of the log's segments, ascending. Raises CorruptRecord if one is missing in between.
 
         Files that a crash left half filled are removed, and the names found are durable, unless `read_only`.
         """
@@ -158,7 +158,7 @@ class SegmentFiles:
         return segments
 
     def _is_segment_long(self, path: str) -> bool:
-        """Is the file as long as a new segment?"""
+        """Return whether the file has the size of a new segment."""
         handle = self._files.open(path, "read")
         try:
             return self._files.size(handle) == self.segment_bytes
@@ -279,7 +279,7 @@ class SegmentFiles:
         return True
 
     def prepare_now(self, segment: int) -> None:
-        """Make a new segment at once, because a write waits for it. Its room is taken, and isn't filled with zeros."""
+        """Create a segment immediately for a waiting write. Its space is allocated but not zero-filled."""
         if self._filling < 0 and self._free and self.prepare_step(segment):
             return
         if self._filling < 0:
@@ -301,7 +301,7 @@ class SegmentFiles:
         self.stop()
 
     def _drop_filling(self) -> None:
-        """Remove the half-filled file, because there is no room for the rest. Others may need its room more."""
+        """Remove the half-filled file, because there is no space for the rest. Others may need its space more."""
         self.stop()
         with contextlib.suppress(OSError):  # it has another name already, or the next start removes it
             self._files.unlink(f"{self.path}/{_FILL_NAME}")
@@ -309,7 +309,7 @@ class SegmentFiles:
     # --- the reserve ---
 
     def make_reserve(self) -> None:
-        """Set room aside for one more segment. Raises OSError if there is none."""
+        """Reserve space for one more segment. Raises OSError if the disk is full."""
         path = f"{self.path}/{_RESERVE_NAME}"
         while self._free and not self.has_reserve:
             name = f"{self.path}/{self._free.popleft()}"

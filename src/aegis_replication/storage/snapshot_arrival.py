@@ -29,9 +29,9 @@ _DONE: Final = "done"
 
 
 class Arrival:
-    """How much of one snapshot's file has come, and how much of that is known to be good.
+    """Tracks how many bytes of a snapshot file have been received and verified.
 
-    `take` each chunk in order. If one is damaged, only the bytes behind `verified` have to come again.
+    `take` each chunk in order. If one is damaged, only the bytes after `verified` have to come again.
     """
 
     __slots__ = (
@@ -68,7 +68,7 @@ class Arrival:
 
     @property
     def is_whole(self) -> bool:
-        """Has all of the file come, and is it good?"""
+        """Whether the whole file has been received and verified."""
         return self._state is _DONE
 
     def take(self, data: bytes) -> bool:
@@ -87,7 +87,7 @@ class Arrival:
         return True
 
     def begin_at_verified(self) -> None:
-        """Expect the bytes behind `verified` next, and forget what was taken of them."""
+        """Expect the bytes after `verified` next, and forget what was taken of them."""
         if self._state is not _DONE:
             self.taken = self.verified
             self._state = _HEADS if self.verified else _HEAD
@@ -131,7 +131,7 @@ class Arrival:
         return size if magic == MAGIC and version <= FORMAT_VERSION and fits else 0
 
     def _is_ours(self, head: bytes) -> bool:
-        """Is it the head of the expected snapshot? Raises WrongIdentity for another group or cluster."""
+        """Return whether this is the expected snapshot's head. Raises WrongIdentity for another group or cluster."""
         try:
             meta, cluster = unpack_meta(head[HEAD.size : -CHECKSUM.size])
         except UNDECODABLE:

@@ -52,7 +52,7 @@ def seal(data: bytes) -> bytes:
 
 
 def is_sealed(data: bytes) -> bool:
-    """Does `data` end with the checksum of the bytes before it?"""
+    """Return whether `data` ends with the checksum of the preceding bytes."""
     return CHECKSUM.pack(crc32(data[: -CHECKSUM.size])) == data[-CHECKSUM.size :]
 
 
@@ -79,7 +79,7 @@ class Framing:
         return head
 
     def trailer(self) -> bytes:
-        """Return the bytes behind the last piece."""
+        """Return the bytes after the last piece."""
         return seal(TRAILER.pack(0, 0, self._pieces, self._bytes, self._whole))
 
 

@@ -1,7 +1,7 @@
-"""Snapshots that a leader sends: a file is written as its bytes come, and kept only when all of it is there and good.
+"""Receiving snapshots from a leader. A file is written as it arrives, and kept only if complete and verified.
 
-`<group>-<term>-<index>.part` is such a file. After a restart a transfer goes on behind the last piece in it that can be
-verified. After an error nothing of it is left, and it begins again.
+`<group>-<term>-<index>.part` is such a file. After a restart a transfer continues after the last piece in it that can
+be verified. After an error nothing of it is left, and it begins again.
 """
 
 import contextlib
@@ -54,22 +54,22 @@ class FileSnapshotReceiver:
         self._files, self._path, self._cluster = files, path, cluster
         self._publish, self._enter, self._remove = publish, enter, remove
         self._receiving: dict[GroupId, _Receiving] = {}
-        # The snapshot of each group of which a former process left a part. Nothing in the file is trusted unread.
+        # The snapshot of each group of which an earlier process left a part. Nothing in the file is trusted unread.
         self._parts: dict[GroupId, EntryId] = {}
 
     def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
         """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
 
         `total_bytes` is returned when all of the file is there and good: `keep` makes it this node's newest snapshot.
-        Damaged bytes are wanted again. A chunk of another snapshot ends the transfer under way if its offset is 0, and
-        is ignored otherwise. Raises WrongIdentity for a snapshot of another cluster or group, DiskFull when there is no
-        room, and DiskFailed; after any of them nothing of the file is left.
+        Damaged bytes are wanted again. A chunk of another snapshot ends the transfer in progress if its offset is 0,
+        and is ignored otherwise. Raises WrongIdentity for a snapshot of another cluster or group, DiskFull when there
+        is no space, and DiskFailed; after any of them nothing of the file is left.
         """
         with self._all_or_nothing(group):
             return self._receive(group, meta, offset, total_bytes, data)
 
     def _receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
-        """Do what `receive` says. Errors of the disk pass as they are."""
+        """Implement `receive`, without translating disk errors."""
         coming = self._receiving.get(group)
         if coming is None or coming.meta != meta or coming.total_bytes != total_bytes:
             if offset != 0 or total_bytes < HEAD.size + TRAILER_BYTES:
@@ -105,10 +105,10 @@ class FileSnapshotReceiver:
         """Return the path of the file in which a snapshot is received."""
         return f"{self._path}/{snapshot_name(group, snapshot, 'part')}"
 
-    # --- going on after a restart ---
+    # --- continuing after a restart ---
 
     def adopt_part(self, group: GroupId, snapshot: EntryId) -> bool:
-        """Remember the file that a former process was receiving into. False if the group has another one already."""
+        """Remember the file that an earlier process was receiving into. False if the group has another one already."""
         return self._parts.setdefault(group, snapshot) == snapshot
 
     def forget_part(self, group: GroupId, index: LogIndex) -> list[str]:
@@ -120,18 +120,18 @@ class FileSnapshotReceiver:
         return [self._part_path(group, part)]
 
     def _remove_part(self, group: GroupId) -> None:
-        """Remove the part that a former process left of any snapshot of the group."""
+        """Remove the part that an earlier process left of any snapshot of the group."""
         part = self._parts.pop(group, None)
         if part is not None:
             with contextlib.suppress(OSError):  # the next start removes it then
                 self._files.unlink(self._part_path(group, part))
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
-        """Did a former process leave a part of this snapshot, and is nothing being received for the group?"""
+        """Return whether an earlier process left a partial file of this snapshot and the group has no transfer."""
         return self._parts.get(group) == meta.id and group not in self._receiving
 
     def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
-        """Go on with the part that `can_resume` has found: `reopen` and `verify_reopened` in one call."""
+        """Continue with the part that `can_resume` has found: `reopen` and `verify_reopened` in one call."""
         self.reopen(group, meta, total_bytes)
         return self.verify_reopened(group)
 
@@ -142,7 +142,7 @@ class FileSnapshotReceiver:
             del self._parts[group]  # from now on `_receiving` has it
 
     def verify_reopened(self, group: GroupId) -> int:
-        """Read the reopened part, cut it behind its last good piece, and return its size then.
+        """Read the reopened part, cut it after its last good piece, and return its size then.
 
         May be called in another thread, while nothing is received for the group.
         """
@@ -205,7 +205,7 @@ class FileSnapshotReceiver:
     def _all_or_nothing(self, group: GroupId) -> Iterator[None]:
         """Remove the group's part after an error in the block. An OSError becomes DiskFull or DiskFailed.
 
-        After an error, bytes that weren't flushed may be gone, and a full disk needs the room.
+        After an error, bytes that weren't flushed may be gone, and a full disk needs the space.
         """
         try:
             yield
@@ -214,26 +214,26 @@ class FileSnapshotReceiver:
             what = f"{coming.file.path if coming else self._path}: the leader's snapshot can't be stored: {error}"
             self._give_up(group)
             if is_full(error):
-                raise DiskFull(f"{what}. Make room on this disk: then the leader sends it again") from error
+                raise DiskFull(f"{what}. Free space on this disk: then the leader sends it again") from error
             raise DiskFailed(what) from error
         except WrongIdentity:
             self._give_up(group)
             raise
 
     def _give_up(self, group: GroupId) -> None:
-        """End the transfer under way, if there is one, and remove its file."""
+        """End the transfer in progress, if there is one, and remove its file."""
         coming = self._receiving.pop(group, None)
         if coming is not None:
             coming.file.drop()
 
     def forget(self, group: GroupId) -> None:
-        """End a group's transfer, and forget what a former process left of one. The caller deletes the files."""
+        """End a group's transfer, and forget what an earlier process left of one. The caller deletes the files."""
         self._parts.pop(group, None)
         if coming := self._receiving.pop(group, None):
             coming.file.close()
 
     def close(self) -> None:
-        """Close the files of unfinished transfers. The next process can go on with them."""
+        """Close the files of unfinished transfers. The next process can continue with them."""
         for coming in self._receiving.values():
             coming.file.close()
         self._receiving.clear()

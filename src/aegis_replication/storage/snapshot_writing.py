@@ -17,7 +17,7 @@ class AppendedFile:
     __slots__ = ("_files", "_synced", "handle", "path", "size")
 
     def __init__(self, files: Files, path: str, *, is_there: bool = False) -> None:
-        """Make the file anew. If `is_there`, open the one that exists; `continue_at` says where to go on."""
+        """Create or replace the file. If `is_there`, open the existing one; `continue_at` says where to continue."""
         self._files, self.path = files, path
         if not is_there:
             with contextlib.suppress(FileNotFoundError):
@@ -38,7 +38,7 @@ class AppendedFile:
         self.size += sum(map(len, buffers))
 
     def continue_at(self, size: int) -> None:
-        """Go on behind the first `size` bytes. What is behind them will be overwritten."""
+        """Continue after the first `size` bytes. What is after them will be overwritten."""
         self.size, self._synced = size, min(self._synced, size)
 
     @property
@@ -129,5 +129,5 @@ def writing_snapshot(path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        full = " The disk is full: make room." if is_full(error) else ""
+        full = " The disk is full: free some space." if is_full(error) else ""
         raise DiskFailed(f"{path}: the snapshot can't be written: {error}.{full}") from error

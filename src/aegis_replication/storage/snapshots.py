@@ -68,7 +68,7 @@ class FileSnapshots:
         self._damaged: dict[GroupId, set[EntryId]] = {}
         # The snapshot that is being sent to followers, and how far its file was verified while it was read.
         self._sent: dict[GroupId, tuple[EntryId, Arrival]] = {}
-        # For people: snapshots that were found damaged and aren't needed.
+        # Messages about damaged snapshots that are not needed.
         self.notes: list[str] = []
         self.receiver = FileSnapshotReceiver(
             files, path, cluster=cluster, publish=self.publish, enter=self.enter, remove=self.remove
@@ -116,7 +116,7 @@ class FileSnapshots:
             if damage is None:
                 continue
             if is_in_log or group in self._newest:
-                self.notes.append(f"{damage.what}: not needed, the log reaches back behind it")
+                self.notes.append(f"{damage.what}: not needed, the log starts before it")
             elif last < usable[0].index:
                 raise damage
         return dict(self._newest)
@@ -190,7 +190,7 @@ class FileSnapshots:
 
     @property
     def total_bytes(self) -> int:
-        """What the newest snapshots take on the disk."""
+        """The disk usage of the newest snapshots."""
         return sum(self._sizes.values())
 
     # --- making and keeping ---
@@ -323,5 +323,5 @@ class FileSnapshots:
             return None
 
     def close(self) -> None:
-        """Close the files of unfinished transfers. The next process can go on with them."""
+        """Close the files of unfinished transfers. The next process can continue with them."""
         self.receiver.close()

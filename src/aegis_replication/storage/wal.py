@@ -51,7 +51,7 @@ class Wal:
         "_failure",
         "_files",
         "_flushed",
-        "_is_flushing_aside",
+        "_is_flushing_in_background",
         "_is_gathered",
         "_last_checksum",
         "_last_type",
@@ -69,7 +69,7 @@ class Wal:
     )
 
     def __init__(self, files: Files, path: str, identity: Identity, segment_bytes: int) -> None:
-        """`path` is the directory of the segments. Nothing can be written before `append_behind` was called."""
+        """`path` is the directory of the segments. Nothing can be written before `append_after` was called."""
         self._files = files
         self.segments = SegmentFiles(files, path, identity, segment_bytes)
         self._seed = checksum_seed(identity.log_incarnation)
@@ -79,7 +79,7 @@ class Wal:
         self._failure: str | None = None
         # Ids of the written segments, from the oldest needed one to `current`. The recycler removes the oldest.
         self.segment_ids: deque[int] = deque()
-        # The prepared segments behind `current`, and whether the disk has room for more.
+        # The prepared segments after `current`, and whether the disk has space for more.
         self.room = Preallocation(self.segments)
         self.current: Segment
         # Where the next record goes in the current segment, and the offset that records must not pass.
@@ -92,28 +92,28 @@ class Wal:
         self._buffers_start = RECORDS_START
         # Gathered bytes that come before these, oldest first: (segment, offset, bytes).
         self._unwritten: list[tuple[Segment, int, list[bytes]]] = []
-        # Whether the records of the last `write` were gathered and found no room. The same call is expected again.
+        # Whether the records of the last `write` were gathered and found no space. The same call is expected again.
         self._is_gathered = False
-        # Everything before this position is durable. Only rises. Invariant: flushed <= end.
+        # Everything before this position is durable. Never decreases. Invariant: flushed <= end.
         self._flushed: Position = 0
         # Segments with writes that wait for a flush, and the position up to which each was written.
         self._unflushed: dict[Segment, Position] = {}
         # Whether the helper process flushes handles of this log. They stay open until `end_flush`.
-        self._is_flushing_aside = False
-        # Segments that are full and flushed, and can be closed once no flush is under way aside.
+        self._is_flushing_in_background = False
+        # Segments that are full and flushed, and can be closed once no background flush is running.
         self._to_close: list[Segment] = []
 
     # --- state ---
 
     @property
     def has_failed(self) -> bool:
-        """Is every call refused, because the disk has failed?"""
+        """Whether the disk has failed, so that every call is refused."""
         return self._failure is not None
 
     @property
     def is_flushing_in_background(self) -> bool:
-        """Is a flush under way that `begin_flush` has handed to somebody else?"""
-        return self._is_flushing_aside
+        """Whether a flush started by `begin_flush` is in progress."""
+        return self._is_flushing_in_background
 
     @property
     def end(self) -> Position:
@@ -122,7 +122,7 @@ class Wal:
 
     @property
     def written_to(self) -> Position:
-        """The position up to which the system has got the log. Gathered records behind it may wait for room."""
+        """The position up to which the log was written to the system. Later records may be waiting for space."""
         for segment, start, _ in self._unwritten:
             return position_of(segment.id, start)
         return position_of(self.current.id, self._buffers_start if self._buffers else self._offset)
@@ -144,7 +144,7 @@ class Wal:
 
     @property
     def allocated_bytes(self) -> int:
-        """What the log's files take on the disk."""
+        """The disk usage of the log's files."""
         return self.segment_count * self.segments.segment_bytes
 
     @property
@@ -152,8 +152,8 @@ class Wal:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
         return self.room.left_bytes(self._limit - self._offset)
 
-    def append_behind(self, chain: Chain, segments: Sequence[int]) -> None:
-        """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, rising."""
+    def append_after(self, chain: Chain, segments: Sequence[int]) -> None:
+        """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, ascending."""
         current = segment_of(chain.end)
         self.segment_ids = deque(segment for segment in segments if segment <= current)
         self.room.ready = deque(segment for segment in segments if segment > current)
@@ -166,7 +166,7 @@ class Wal:
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Append all `writes`. If `durable`, they and everything before them are durable on return.
 
-        After DiskFull the next call must be made with the same writes. It goes on where this one stopped. Raises
+        After DiskFull the next call must be made with the same writes. It continues where this one stopped. Raises
         LimitExceeded, with nothing written, for an entry that is larger than a segment.
         """
         self.check_alive()
@@ -215,7 +215,7 @@ class Wal:
         return self.append_record(type_, data, crc32(data))
 
     def append_record(self, type_: int, body: bytes, body_checksum: int, flags: int = 0) -> Place:
-        """Gather one record, in the next segment if the current one has no room for it, and return its place."""
+        """Gather one record, in the next segment if the current one has no space for it, and return its place."""
         size = record_bytes(len(body))
         if self._offset + size > self._limit:
             self._enter_next_segment()
@@ -238,7 +238,7 @@ class Wal:
             self._buffers.append(pad)
 
     def _enter_next_segment(self) -> None:
-        """End the current segment with a record that says so, and go on in the next. A record never lies in two.
+        """End the current segment with a record that says so, and continue in the next. A record never lies in two.
 
         The next segment has its durable name before that record is written.
         """
@@ -263,7 +263,7 @@ class Wal:
         A write through a segment's durable handle makes only its own bytes durable. So that handle is used only if no
         other bytes of the file wait for a flush.
 
-        Raises DiskFull. Records without room stay gathered, and the next call writes them from their first byte: no
+        Raises DiskFull. Records without space stay gathered, and the next call writes them from their first byte: no
         flush has covered them.
         """
         unwritten = self._unwritten
@@ -303,12 +303,12 @@ class Wal:
     def begin_flush(self) -> tuple[list[int], Position]:
         """Return the handles that somebody else is to flush, and the position to pass to `end_flush` afterwards."""
         self.check_alive()
-        self._is_flushing_aside = bool(self._unflushed)
+        self._is_flushing_in_background = bool(self._unflushed)
         return [segment.plain for segment in self._unflushed], self.written_to
 
     def end_flush(self, position: Position) -> None:
         """Note that the flush begun with `position` has succeeded."""
-        self._is_flushing_aside = False
+        self._is_flushing_in_background = False
         self._note_flushed(position)
 
     def _note_flushed(self, position: Position) -> None:
@@ -318,13 +318,13 @@ class Wal:
             del self._unflushed[segment]
             if segment is not self.current:
                 self._to_close.append(segment)
-        while self._to_close and not self._is_flushing_aside:
+        while self._to_close and not self._is_flushing_in_background:
             self.segments.close(self._to_close.pop())
 
     def regain_space(self) -> None:
-        """Write what waits for room on a full disk, then make the reserve and the next segment if they are missing.
+        """Write the records that wait for space, then create the reserve and the next segment if they are missing.
 
-        Raises DiskFull if there is no room for one of these. Otherwise the disk no longer counts as full.
+        Raises DiskFull if there is no space for one of these. Otherwise the disk no longer counts as full.
         """
         self.write_gathered(durable=False)
         self.room.regain(self.current.id)

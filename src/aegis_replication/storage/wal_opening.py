@@ -1,4 +1,4 @@
-"""Opening a log: what was written before is read, an unfinished last write is cut off, and appending goes on behind it.
+"""Opening a log: reading it, truncating a torn last write, and preparing to append.
 
 `find_log` reads and changes nothing, so a damaged log stays as it is. `resume_log` then makes the log ready for writes.
 """
@@ -20,19 +20,19 @@ from aegis_replication.storage.wal import Wal
 
 
 class FoundLog(NamedTuple):
-    """What was read of a log, before anything is changed."""
+    """The result of reading a log, before any change."""
 
-    segments: list[int]  # ids, rising; those behind the chain's end are prepared and hold nothing
+    segments: list[int]  # ids, ascending; those after the chain's end are prepared and hold nothing
     chain: Chain  # read to its end
     groups: dict[GroupId, RecoveredRecords]
     gone: set[GroupId]  # groups whose last record says that they have left this node
 
 
 class ResumedLog(NamedTuple):
-    """What a node goes on from."""
+    """The recovered state from which a node resumes."""
 
     groups: dict[GroupId, RecoveredGroup]
-    notes: list[str]  # for people: damaged records that were written anew in their places
+    notes: list[str]  # messages about damaged records that were rewritten in place
 
 
 def create_log(segments: SegmentFiles) -> None:
@@ -43,7 +43,7 @@ def create_log(segments: SegmentFiles) -> None:
 
 
 def find_log(segments: SegmentFiles) -> FoundLog:
-    """Read the whole log and change nothing. Raises CorruptRecord for damage that the log alone can't mend."""
+    """Read the whole log and change nothing. Raises CorruptRecord for damage that the log alone can't repair."""
     ids = segments.find()
     if not ids:
         raise CorruptRecord(segments.path_of(1), 0, "a log with at least one segment", "no such file")
@@ -65,12 +65,12 @@ def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[Group
     with wal.using_disk("cut off the unfinished last write"):
         notes = write_repaired(files, [*wal.segments.damage.values(), *found.chain.damage])
         cut_unfinished_write(files, wal.segments, found.chain)
-        wal.append_behind(found.chain, found.segments)
+        wal.append_after(found.chain, found.segments)
     groups = {group: _enter_group(wal.live, group, records) for group, records in sorted(found.groups.items())}
     for group, records in wal.live.groups.items():
         on_disk, named = snapshots.get(group), records.snapshot
         if named is not None and records.base.index <= (on_disk.index if on_disk else 0) < named.index:
-            # The snapshot that the log names is gone, and isn't needed: the log reaches back behind it.
+            # The snapshot that the log names is gone, and isn't needed: the log reaches back before it.
             records.snapshot = groups[group].snapshot = on_disk
     newer = []
     for group, meta in sorted(snapshots.items()):

@@ -1,6 +1,6 @@
-"""How packets travel between nodes and from clients: in memory, over TCP and over gRPC.
+"""Transports for peer and client traffic: in-memory, TCP and gRPC.
 
-Each transport has a class for peers and one for clients, which keep the contracts `PeerTransport` and `ClientPort`.
+Each transport has a class for peers and one for clients, which implement `PeerTransport` and `ClientPort`.
 Names are imported at their first use, and only those of gRPC need the extra "grpc".
 """
 

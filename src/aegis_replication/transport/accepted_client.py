@@ -50,7 +50,7 @@ _TOLD_BYTES_MAX: Final = 256  # a reply no longer than this sentence is sent in 
 
 
 class PortLimits(msgspec.Struct, frozen=True):
-    """What one client, one address and all of them together may take. Times are in seconds."""
+    """Resource limits per client, per address and per port. Times are in seconds."""
 
     connections: int = 8192  # lowered to what the process's limit of open files leaves
     connections_per_address: int = 4096
@@ -65,7 +65,7 @@ class PortLimits(msgspec.Struct, frozen=True):
 
 
 class AcceptingPort(Protocol):
-    """What a connection needs of the port that has accepted it, and tells it."""
+    """The interface of the accepting port, as used by a connection."""
 
     own: Hello
     peer_address: str  # for a peer that comes here by mistake
@@ -79,7 +79,7 @@ class AcceptingPort(Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether the port takes connections."""
+        """Whether the port accepts connections."""
 
     def on_connected(self, connection: "AcceptedClient") -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
@@ -91,7 +91,7 @@ class AcceptingPort(Protocol):
         """Count and log a caller that is refused for its transport, its TLS or its certificate."""
 
     def on_accepted(self, connection: "AcceptedClient") -> int:
-        """Return the number of a connection whose handshake is over."""
+        """Return the number of a connection whose handshake is complete."""
 
     def on_closing(self, number: int) -> None:
         """Send no more replies to a connection."""
@@ -108,7 +108,7 @@ def _sizes_by_kind(request_bytes: int) -> dict[int, int]:
 
 
 class AcceptedClient(WatchedProtocol):
-    """One connection, from its first byte to its last."""
+    """The server side of one client connection."""
 
     __slots__ = (
         "_in_flight",
@@ -135,11 +135,11 @@ class AcceptedClient(WatchedProtocol):
         super().__init__()
         self.remote = "?"  # the IP address it comes from
         self.surplus = ""  # why the connection is one too many; the client is told so, and it is closed
-        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is over
+        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is complete
         self.features = 0  # of the client's handshake
         self._port = port
-        self._number = 0  # 0 until the handshake is over
-        self._is_closing = False  # nothing that comes is handled any more
+        self._number = 0  # 0 until the handshake is complete
+        self._is_closing = False  # further input is ignored
         self._rest = bytearray()  # the start of a packet that isn't complete yet
         self._needed = 0  # how long `_rest` must be before it can hold a whole packet
         self._packet_bytes_max = port.own.limits.request_bytes
@@ -174,7 +174,7 @@ class AcceptedClient(WatchedProtocol):
         self._port.on_ended(self)
 
     def close(self) -> None:
-        """Send what waits, then close. Nothing that comes meanwhile is handled."""
+        """Send buffered data, then close. Further input is ignored."""
         self._stop_taking()
         self.transport.close()
 
@@ -349,7 +349,7 @@ class AcceptedClient(WatchedProtocol):
             self.transport.write(http2_refusal())
 
     def _on_malformed(self, error: Exception) -> None:
-        """Close a connection that brought other bytes than the protocol's."""
+        """Close a connection that sent malformed data."""
         self._port.counts["garbage"] += 1
         self._port.report.log_seldom("garbage", f"closed {self.remote}: {error}")
         self.close()
@@ -368,7 +368,7 @@ class AcceptedClient(WatchedProtocol):
             self.pause_or_resume()
 
     def _fit_replies(self, packets: bytes) -> bytes:
-        """Return the replies for which there is room. In place of each other one the client is told to ask again.
+        """Return the replies that fit the buffer. Each other one is replaced by a request to retry.
 
         Closing the connection instead would have the client ask for all of them again, for ever.
         """
@@ -384,7 +384,7 @@ class AcceptedClient(WatchedProtocol):
         return b"".join(sent)
 
     def send_keepalive(self) -> None:
-        """Send a reply to no request, unless the client takes none."""
+        """Send an unsolicited reply as a keepalive, unless the client has stopped reading."""
         if not self._is_write_paused:
             self.transport.write(encode_reply(0, OK, _NIL))
 
@@ -400,7 +400,7 @@ class AcceptedClient(WatchedProtocol):
         self.pause_or_resume()
 
     def pause_or_resume(self) -> None:
-        """Read nothing from a client that has too much in flight, waits for its turn or doesn't take its replies."""
+        """Apply backpressure while the client has too much in flight, waits for its turn or reads no replies."""
         if self._is_closing:
             return
         limit = self._port.limits.requests_in_flight

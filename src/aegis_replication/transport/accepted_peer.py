@@ -31,13 +31,13 @@ from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
 SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry, report or part of a snapshot
-ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to signs of life that wait for a peer that doesn't read them
+ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to keepalives that wait for a peer that doesn't read them
 
 _LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE, GOSSIP))  # may come in pieces
 
 
 class AcceptingPort(Protocol):
-    """What a connection tells the port that has accepted it."""
+    """The interface of the accepting port, as used by a connection."""
 
     own: Hello
     handler: PeerHandler
@@ -46,16 +46,16 @@ class AcceptingPort(Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether the port takes connections."""
+        """Whether the port accepts connections."""
 
     def on_connected(self, connection: "AcceptedPeer") -> None:
         """Wait for the caller's handshake."""
 
     def find_refusal(self, hello: Hello) -> Refusal | None:
-        """Return why the caller gets no connection; None when it gets one."""
+        """Return why the caller is refused; None if it is accepted."""
 
     def on_refused(self, connection: "AcceptedPeer", hello: Hello, reason: str) -> None:
-        """Count a caller that gets no connection."""
+        """Count a caller that is refused."""
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
         """Take over an HTTP/2 connection that began with `first`. Returns False if the port serves no gRPC."""
@@ -64,7 +64,7 @@ class AcceptingPort(Protocol):
         """Count and log a caller that is refused for its TLS or its certificate."""
 
     def on_accepted(self, connection: "AcceptedPeer", hello: Hello) -> None:
-        """Take this connection for the peer's only one."""
+        """Adopt this connection as the peer's only one."""
 
     def on_closing(self, connection: "AcceptedPeer") -> None:
         """Take nothing more from this connection. Its last bytes are on their way."""
@@ -73,14 +73,14 @@ class AcceptingPort(Protocol):
         """End a connection whose deadline has passed."""
 
     def on_malformed(self, connection: "AcceptedPeer", error: Exception) -> None:
-        """End a connection that brought other bytes than the protocol's."""
+        """End a connection that sent malformed data."""
 
     def on_ended(self, connection: "AcceptedPeer") -> None:
         """Forget a connection."""
 
 
 class AcceptedPeer(WatchedProtocol):
-    """One connection, from a stranger's first byte on."""
+    """The accepting side of one peer connection, including its handshake."""
 
     __slots__ = ("_is_closing", "_packets", "_pieces", "_port", "certified", "hello", "peer", "remote")
 
@@ -89,11 +89,11 @@ class AcceptedPeer(WatchedProtocol):
         self.peer: NodeId = ""  # who it is, once the handshake has shown it
         self.hello: Hello  # the peer's handshake
         self.remote = "?"  # the IP address it comes from, for log lines
-        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is over
+        self.certified: Certified | None = None  # by the caller's certificate, once the handshake is complete
         self._port = port
         self._packets = PacketBuffer()
         self._pieces = bytearray()  # of the one packet that comes in pieces
-        self._is_closing = False  # nothing that comes is handled any more
+        self._is_closing = False  # further input is ignored
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the handshake, or close at once if the port has closed."""
@@ -111,7 +111,7 @@ class AcceptedPeer(WatchedProtocol):
         self._port.on_ended(self)
 
     def close(self) -> None:
-        """Send what waits, then close. Nothing that comes meanwhile is handled."""
+        """Send buffered data, then close. Further input is ignored."""
         self._is_closing = True
         self._port.on_closing(self)
         self.silent_checks = 0
@@ -130,7 +130,7 @@ class AcceptedPeer(WatchedProtocol):
     def check_alive(self) -> None:
         """End the connection if it has been silent for too long. To be called at a steady pace.
 
-        A caller has 5 s for its handshake. Afterwards it sends signs of life at least.
+        A caller has 5 s for its handshake. Afterwards it sends keepalives at least.
         """
         silent_checks = self.count_check()
         if self._is_closing:
@@ -138,7 +138,7 @@ class AcceptedPeer(WatchedProtocol):
                 self.abort()  # it doesn't take the last bytes
         elif self.peer:
             if silent_checks > 2 * PEER_SILENCE_MAX:
-                self._port.on_late(self, f"no sign of life from {self.peer}")
+                self._port.on_late(self, f"no keepalive from {self.peer}")
         elif silent_checks >= HANDSHAKE_SECONDS / PEER_CHECK_SECONDS:
             self._port.on_late(self, f"no handshake within {HANDSHAKE_SECONDS:.0f} s")
 
@@ -152,7 +152,7 @@ class AcceptedPeer(WatchedProtocol):
             if not self.peer:
                 if not self._shake_hands(data):
                     return
-                data = b""  # what came behind the handshake is in the buffer
+                data = b""  # what came after the handshake is in the buffer
             self.has_read = True
             packets = self._packets.take(data, PIECE_BYTES)
             self._port.counts["received"] += len(packets)
@@ -176,7 +176,7 @@ class AcceptedPeer(WatchedProtocol):
             self.transport.write(http2_refusal())
 
     def _take(self, packets: list[bytes]) -> None:
-        """Hand messages to the node, and answer signs of life."""
+        """Hand messages to the node, and answer keepalives."""
         on_peer_packet = self._port.handler.on_peer_packet
         for packet in packets:
             if self._is_closing:
@@ -236,6 +236,6 @@ class AcceptedPeer(WatchedProtocol):
             self._port.handler.on_peer_packet(self.peer, kind, body)
 
     def _answer_alive(self) -> None:
-        """Answer a sign of life, unless too many answers wait already."""
+        """Answer a keepalive, unless too many answers wait already."""
         if self.transport.get_write_buffer_size() < ANSWER_BYTES_MAX:
             self.transport.write(ALIVE_PACKET)

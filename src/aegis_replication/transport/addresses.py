@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from aegis_replication.errors import ConfigError
 
 _IN_NO_NAME: Final = re.compile(r"[\s/\\@,;=*?#\"'“”]")
-"""What stands around an address, or between two, but never in the name of a host."""
+"""Characters that may surround or separate addresses, but never occur in a host name."""
 
 
 class Address(NamedTuple):
@@ -53,7 +53,7 @@ def is_loopback(address: Address) -> bool:
 def is_wildcard(host: str) -> bool:
     """Return whether `host` stands for all addresses of a machine, as 0.0.0.0 does.
 
-    Whoever connects to such an address reaches the own machine.
+    A connection to such an address reaches the local machine.
     """
     try:
         address = ip_address(host)
@@ -66,7 +66,7 @@ def is_wildcard(host: str) -> bool:
 
 
 def is_unreachable(text: str) -> bool:
-    """Return whether `text` is a "host:port" that nobody else can connect to. Older programs tell others such ones."""
+    """Return whether `text` is a "host:port" that others cannot connect to. Older versions advertise these."""
     try:
         host, port = parse_address(text, what="address", any_port=True)
     except ConfigError:

@@ -10,28 +10,28 @@ from aegis_replication.transport.tls import Certified
 
 
 class PeerHandler(Protocol):
-    """What a node offers to its transport for peers. Called on the node's own event loop."""
+    """The node's callbacks for its peer transport. They run on the node's event loop."""
 
     def on_peer_packet(self, source: NodeId, kind: int, body: bytes) -> None:
         """Take a packet from `source`, which the connection's handshake has named."""
 
     def judge_peer(self, hello: Hello) -> str:
-        """Return why the node that sent this handshake gets no connection; "" when it gets one.
+        """Return why the node that sent this handshake is refused; "" if it is accepted.
 
         Asked when that node calls and when it is called, before anything else is taken from it.
         """
 
     def on_peer_refused(self, hello: Hello) -> None:
-        """Take note that a peer, in this handshake, has refused a connection with this node."""
+        """Note that a peer, in this handshake, has refused a connection with this node."""
 
     def on_peer_called(self, hello: Hello) -> None:
-        """Take note that a peer has called. Packets may come from it now; whether it can be reached isn't known."""
+        """Note that a peer has called. Packets may come from it now; whether it can be reached isn't known."""
 
     def on_peer_up(self, hello: Hello) -> None:
-        """Take note that the peer `hello.node` can be reached."""
+        """Note that the peer `hello.node` can be reached."""
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """Take note that the connection to `peer` has ended. Packets that were sent before may be lost."""
+        """Note that the connection to `peer` has ended. Packets that were sent before may be lost."""
 
 
 class PeerTransport(Protocol):
@@ -41,10 +41,10 @@ class PeerTransport(Protocol):
         """Listen, and keep trying to reach every peer."""
 
     def set_introduction(self, introduction: PeerInfo) -> None:
-        """Say this of the node in every handshake from now on."""
+        """Set the peer info that later handshakes send."""
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Speak with these peers from now on, at these addresses ("": not known). Others are cut off."""
+        """Communicate with these peers from now on, at these addresses ("": not known). Disconnect all others."""
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
         """Send one packet, its length first. It is dropped when the peer can't be reached or too much waits for it.
@@ -64,13 +64,13 @@ class PeerTransport(Protocol):
 
 
 class ClientHandler(Protocol):
-    """What a node offers to its ports for clients. Called on the node's own event loop."""
+    """The node's callbacks for its client ports. They run on the node's event loop."""
 
     def on_requests(self, connection: int, requests: Sequence[Request]) -> None:
-        """Take all requests that one read has brought. Each is answered once, and counts as in flight until then."""
+        """Take all requests of one read. Each is answered once, and counts as in flight until then."""
 
     def on_client_gone(self, connection: int) -> None:
-        """Take note that nobody waits for this connection's replies any more."""
+        """Note that nobody waits for this connection's replies any more."""
 
 
 class Origin(NamedTuple):
@@ -106,4 +106,4 @@ class ReportsOrigin(Protocol):
     """A ClientPort whose clients can tell clusters of one name apart."""
 
     def set_cluster_origin(self, origin: int) -> None:
-        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""
+        """Report the cluster id to clients, including connected ones; 0: not known yet."""

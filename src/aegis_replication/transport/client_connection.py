@@ -120,7 +120,7 @@ class TcpClientConnection(WatchedProtocol):
 
     def __init__(self, address: str, own: Hello, on_replies: OnReplies, on_lost: OnLost) -> None:
         super().__init__()
-        self.is_up = False  # the handshake is over, and the connection neither lost nor closed
+        self.is_up = False  # the handshake is complete, and the connection neither lost nor closed
         self._address = address
         self._own = own
         self._on_replies = on_replies
@@ -148,7 +148,7 @@ class TcpClientConnection(WatchedProtocol):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def close(self) -> None:
-        """Send what waits, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
+        """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if self._is_closed:
             return
         if self._up.get_loop().is_closed():  # its transports can't be closed; the descriptor is freed when collected
@@ -169,12 +169,12 @@ class TcpClientConnection(WatchedProtocol):
         """Ping the node if it was silent since the last check, and give it up after several such checks in a row."""
         silent_checks = self.count_check()
         if silent_checks > SILENCE_MAX:
-            self._lose(f"{self._address} gives no sign of life")
+            self._lose(f"{self._address} answers no keepalive")
         elif silent_checks:
             self.transport.write(_PING_PACKET)
 
     def _check_again(self, seconds: float) -> None:
-        """Check for signs of life, and come back after `seconds`."""
+        """Check for keepalives, and come back after `seconds`."""
         self.check_alive()
         if not self._is_closed:
             self.keep_alive(seconds)
@@ -203,7 +203,7 @@ class TcpClientConnection(WatchedProtocol):
             if not self.is_up:
                 if not self._shake_hands(data):
                     return
-                data = b""  # what came behind the handshake is in the buffer
+                data = b""  # what came after the handshake is in the buffer
             packets = self._packets.take(data, self._reply_bytes_max)
             if any(packet.startswith(_PING_REPLY_START) for packet in packets[:1] + packets[-1:]):
                 packets = [packet for packet in packets if not packet.startswith(_PING_REPLY_START)]
@@ -219,7 +219,7 @@ class TcpClientConnection(WatchedProtocol):
         if hello is None:
             return False
         if hello.refusal:
-            # A node that is full has room again when other clients have left. Other refusals need an operator.
+            # A node that is full has capacity again when other clients have left. Other refusals need an operator.
             kind = Unavailable if hello.refusal_code == REFUSED_WHEN_FULL else Refused
             self._lose(hello.refusal, kind(f"{self._address}: {hello.refusal}"))
             return False
@@ -258,7 +258,7 @@ class TcpClientConnection(WatchedProtocol):
             self._on_lost(reason)
 
     def _end(self) -> None:
-        """Note that the connection has ended, and drop what waits."""
+        """Note that the connection has ended, and drop queued data."""
         self._is_closed = True
         self.is_up = False
         self._requests.clear()

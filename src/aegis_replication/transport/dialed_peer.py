@@ -1,4 +1,4 @@
-"""A connection that this node has dialed to a peer: its packets go out, the peer's signs of life come in."""
+"""A connection that this node has dialed to a peer: its packets go out, the peer's keepalives come in."""
 
 import asyncio
 import time
@@ -18,46 +18,46 @@ CONNECT_SECONDS: Final = 2.0  # for one attempt to connect
 
 
 class Link(Protocol):
-    """What a connection tells the link that has dialed it."""
+    """The interface of the dialing link, as used by a connection."""
 
     own: Hello
     peer: NodeId
     report: Reporter
 
     def on_connected(self, connection: "DialedPeer") -> None:
-        """Take this connection for the link's own; the handshake follows."""
+        """Adopt this connection as the link's own; the handshake follows."""
 
     def on_hello(self, connection: "DialedPeer", hello: Hello) -> str:
-        """Judge the peer's handshake. Returns why the connection is no good; "" when packets may be sent."""
+        """Judge the peer's handshake. Returns why the connection is unusable; "" when packets may be sent."""
 
     def on_answer(self, seconds: float) -> None:
-        """Count an answer to a sign of life, which took `seconds`."""
+        """Count an answer to a keepalive, which took `seconds`."""
 
     def on_lost(self, connection: "DialedPeer", reason: str) -> None:
-        """Drop what waits for this connection, which has ended."""
+        """Drop queued data for this connection, which has ended."""
 
     def on_full(self, connection: "DialedPeer") -> None:
         """Send nothing more for now: the socket is full."""
 
     def on_capacity(self, connection: "DialedPeer") -> None:
-        """Go on sending."""
+        """Continue sending."""
 
 
 class DialedPeer(WatchedProtocol):
-    """One connection of a link, from its first byte to its last."""
+    """The dialing side of one peer connection."""
 
     __slots__ = ("_asked", "_link", "_packets", "_reason", "ended", "host", "is_decided", "refusal", "was_up")
 
     def __init__(self, link: Link) -> None:
         super().__init__()
-        self.is_decided = asyncio.Event()  # the handshake is over, or the connection is
+        self.is_decided = asyncio.Event()  # the handshake is complete, or the connection is
         self.ended = asyncio.Event()
         self.was_up = False  # whether the handshake succeeded
         self.host = ""  # the IP address that was dialed
         self.refusal = ""  # why the peer refuses this node's certificate, or a proxy the call; "" if neither does
         self._link = link
         self._packets = PacketBuffer()
-        # When those signs of life were sent that have no answer yet.
+        # When those keepalives were sent that have no answer yet.
         self._asked: deque[float] = deque(maxlen=2 * PEER_SILENCE_MAX)
         self._reason = ""  # why this node has ended the connection; "" while it hasn't
 
@@ -79,7 +79,7 @@ class DialedPeer(WatchedProtocol):
         self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Take the peer's handshake, and then its answers to signs of life."""
+        """Take the peer's handshake, and then its answers to keepalives."""
         if self._reason:
             return
         self.has_read = True
@@ -94,10 +94,10 @@ class DialedPeer(WatchedProtocol):
                     return
                 self.was_up = True
                 self.is_decided.set()
-                data = b""  # what came behind the handshake is in the buffer
+                data = b""  # what came after the handshake is in the buffer
             for packet in self._packets.take(data, 1):
                 if packet[0] != ALIVE:
-                    raise ProtocolError(f"packet kind {packet[0]} came where only signs of life are sent")
+                    raise ProtocolError(f"packet kind {packet[0]} arrived where only keepalives are expected")
                 if self._asked:
                     # Not the loop's clock: uvloop's counts whole milliseconds.
                     link.on_answer(time.monotonic() - self._asked.popleft())
@@ -106,9 +106,9 @@ class DialedPeer(WatchedProtocol):
             self.lose(str(error))
 
     def check_alive(self, *, can_write: bool) -> None:
-        """Ask for a sign of life, or end the connection when several checks in a row have found none."""
+        """Send a keepalive, or close the connection after several consecutive checks without an answer."""
         if self.count_check() >= PEER_SILENCE_MAX:
-            self.lose(f"no sign of life for {PEER_SILENCE_MAX} checks")
+            self.lose(f"no keepalive for {PEER_SILENCE_MAX} checks")
         elif can_write:
             self._asked.append(time.monotonic())
             self.transport.write(ALIVE_PACKET)

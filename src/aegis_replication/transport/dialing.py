@@ -65,7 +65,7 @@ async def connect_by(
 
 
 def no_answer(text: str, seconds: float) -> str:
-    """Return, for people, why `dial` took longer than `seconds`."""
+    """Return a message that explains why `dial` took longer than `seconds`."""
     host = parse_address(text, what="address").host
     if NAMES.is_waiting(host):
         return f"no name server gave the address of {host} within {seconds:g} s"

@@ -1,4 +1,4 @@
-"""The handshake on a TCP connection: taking the other side's apart, and refusing it with a reason.
+"""Parsing, checking and refusing the handshake of a TCP connection.
 
 docs/wire.md describes it. Each side sends one `wire.Hello`, and nothing else is parsed before the other's.
 """
@@ -21,7 +21,7 @@ from aegis_replication.errors import ConfigError, ProtocolError
 from aegis_replication.transport.kinds import check_not_http2, proxy_hint
 from aegis_replication.transport.reporting import quoted
 
-HANDSHAKE_SECONDS: Final = 5.0  # that the other side has for it
+HANDSHAKE_SECONDS: Final = 5.0  # the handshake timeout
 REFUSAL_CHARACTERS_MAX: Final = 400
 _GROWTH_BYTES: Final = 64  # of a handshake: the numbers in it rise
 
@@ -55,7 +55,7 @@ def take_hello(buffer: bytearray) -> Hello | None:
 
 
 def fit_hello(own: Hello) -> Hello:
-    """Return `own`, without its commands if there is no room for them in a handshake.
+    """Return `own`, without its commands if there is no space for them in a handshake.
 
     Raises ConfigError when the name of the cluster alone is too long.
     """
@@ -66,10 +66,10 @@ def fit_hello(own: Hello) -> Hello:
 
 
 class Refusal(NamedTuple):
-    """Why a caller gets no connection."""
+    """The reason for refusing a connection."""
 
     code: int  # one of `wire.REFUSED_...`, for the caller's program to decide by
-    reason: str  # for people
+    reason: str  # for display
 
 
 def encode_refusal(own: Hello, refusal: Refusal) -> bytes:
@@ -80,7 +80,7 @@ def encode_refusal(own: Hello, refusal: Refusal) -> bytes:
 
 
 def anonymous(own: Hello) -> Hello:
-    """Return the handshake for the refusal of a stranger, which says nothing of this node and its cluster."""
+    """Return a handshake that reveals nothing of this node or cluster, to refuse an unauthenticated caller."""
     return Hello(own.role, own.lowest, own.highest)
 
 
@@ -120,7 +120,7 @@ def client_mismatch(own: Hello, theirs: Hello, peer_address: str) -> str:
 
 
 def _cluster_mismatch(own: Hello, theirs: Hello) -> str:
-    """Return that the caller belongs to another cluster."""
+    """Return the message for a caller from another cluster."""
     return (
         f"you reached {own.node} of cluster {quoted(own.cluster)}, you belong to {quoted(theirs.cluster)}: "
         "check the address and the cluster's name"
@@ -128,7 +128,7 @@ def _cluster_mismatch(own: Hello, theirs: Hello) -> str:
 
 
 def _version_mismatch(own: Hello, theirs: Hello) -> str:
-    """Return that the two sides have no protocol version in common; "" if they have one."""
+    """Return a message if the two sides have no protocol version in common, else ""."""
     try:
         choose_version(theirs, own)  # "here" is the caller's side, since the caller reads it
     except ProtocolError as error:

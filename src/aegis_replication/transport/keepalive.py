@@ -1,4 +1,4 @@
-"""Connections whose silence is counted, so that a dead one is noticed and ended."""
+"""Keepalive checks, which detect dead connections."""
 
 import asyncio
 from typing import Final
@@ -7,7 +7,7 @@ from aegis_replication._core.protocol.wire import ALIVE, LENGTH
 
 PEER_CHECK_SECONDS: Final = 0.5  # between two checks of the connections with peers
 PEER_SILENCE_MAX: Final = 4  # checks in a row without a byte of a peer, after which a connection to it is dead
-ALIVE_PACKET: Final = LENGTH.pack(1) + bytes([ALIVE])  # a peer's sign of life, and the answer to it
+ALIVE_PACKET: Final = LENGTH.pack(1) + bytes([ALIVE])  # a peer's keepalive, and the answer to it
 
 
 class WatchedProtocol(asyncio.Protocol):

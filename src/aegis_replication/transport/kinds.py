@@ -1,4 +1,4 @@
-"""The choice between TCP and gRPC, and how each notices that the other side has chosen otherwise.
+"""Selection of TCP or gRPC, and detection of a transport mismatch.
 
 Nothing here imports gRPC before it is asked for.
 """

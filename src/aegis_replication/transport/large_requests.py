@@ -1,7 +1,7 @@
-"""Large requests of clients take turns: a node reads only so many bytes of them at a time, the others wait unread.
+"""Backpressure for large client requests: a node reads a limited number of bytes, and the rest waits unread.
 
-A leader that reads more large writes than it can replicate has to refuse some, and each of them comes again: the node
-is busy with bytes that lead to nothing, and its heartbeats come late.
+A leader that reads more large writes than it can replicate has to refuse some, and clients resend them. The wasted work
+delays its heartbeats.
 """
 
 import asyncio
@@ -13,17 +13,17 @@ from aegis_replication._core.protocol.wire import LENGTH, REPLY_HEAD, Request
 
 LARGE_BYTES: Final = 64 * 1024  # a request above this waits for its turn
 TURN_BYTES: Final = 2 * 1024 * 1024  # after so many bytes of large requests the node takes a turn before more is read
-KEEPALIVE_SECONDS: Final = 0.4  # between signs of life for clients whose large requests take their time
+KEEPALIVE_SECONDS: Final = 0.4  # between keepalives for clients whose large requests take their time
 
 
 class Reader(Protocol):
-    """A client's connection, as far as its large requests are concerned."""
+    """The connection interface that backpressure uses."""
 
     def pause_or_resume(self) -> None:
-        """Stop reading or go on, as `ClientShare.must_wait` says now."""
+        """Stop reading or continue, as `ClientShare.must_wait` says now."""
 
     def send_keepalive(self) -> None:
-        """Show the client that this node is there, although it has no reply yet."""
+        """Send a keepalive to a client that is waiting for a reply."""
 
 
 class LargeRequests:
@@ -41,11 +41,11 @@ class LargeRequests:
     )
 
     def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max  # that may be under way
+        self.bytes_max = bytes_max  # that may be in progress
         self.under_way = 0  # bytes of large requests that are read or not answered yet
         self.arriving: set[ClientShare] = set()  # whose large request is coming in
         self.is_resting = False  # nothing more is read of these until the node has taken a turn
-        self.awaiting: set[ClientShare] = set()  # whose clients wait for an answer, and get signs of life
+        self.awaiting: set[ClientShare] = set()  # whose clients wait for an answer, and get keepalives
         self._queue: deque[tuple[ClientShare, int]] = deque()  # who waits, with the size of the next request
         self._turn_bytes = 0  # read of large requests since the last rest
         self._signs_timer: asyncio.TimerHandle | None = None
@@ -62,7 +62,7 @@ class LargeRequests:
         return True
 
     def count(self, difference: int) -> None:
-        """Correct the bytes under way. If there are fewer now, others get their turn."""
+        """Correct the bytes in progress. If there are fewer now, others get their turn."""
         self.under_way += difference
         assert self.under_way >= 0, f"{self.under_way} bytes of large requests are under way"
         while self._queue and self._has_capacity(self._queue[0][1]):
@@ -80,7 +80,7 @@ class LargeRequests:
         return not self.under_way or self.under_way + size <= self.bytes_max
 
     def on_bytes(self, count: int) -> None:
-        """Rest for one turn of the event loop when much was read: heartbeats must not wait for all large requests.
+        """After many bytes, pause reading for one turn of the event loop, so that heartbeats are not delayed.
 
         One turn would read from every client whose socket is full, and some loops read each of them until it is empty.
         """
@@ -98,7 +98,7 @@ class LargeRequests:
             share.connection.pause_or_resume()
 
     def send_keepalives_to(self, share: "ClientShare") -> None:
-        """Send a client signs of life until its large requests are answered.
+        """Send a client keepalives until its large requests are answered.
 
         Without them it would take this node for lost, look for another leader, and send everything again.
         """
@@ -107,7 +107,7 @@ class LargeRequests:
             self._signs_timer = asyncio.get_running_loop().call_later(KEEPALIVE_SECONDS, self.send_keepalives)
 
     def send_keepalives(self) -> None:
-        """Send the signs of life that are due."""
+        """Send the keepalives that are due."""
         self._signs_timer = None
         awaiting, self.awaiting = self.awaiting, set()
         for share in awaiting:
@@ -116,7 +116,7 @@ class LargeRequests:
                 self.send_keepalives_to(share)
 
     def stop(self) -> None:
-        """Send no more signs of life."""
+        """Send no more keepalives."""
         if self._signs_timer is not None:
             self._signs_timer.cancel()
 
@@ -146,7 +146,7 @@ class ClientShare:
     def on_requests(self, requests: Sequence[Request], following: int) -> None:
         """Count the large ones of the `requests` that were read, and read the next large one when it has its turn.
 
-        `following` is the size of the large request that has begun to come in behind them; 0 if there is none.
+        `following` is the size of the large request that has begun to come in after them; 0 if there is none.
         """
         came = 0
         for _, _, number, body in requests:
@@ -172,7 +172,7 @@ class ClientShare:
         self.connection.pause_or_resume()
 
     def on_replies(self, packets: bytes) -> None:
-        """Make room for other large requests if these replies answer some."""
+        """Release the capacity of the large requests that these replies answer."""
         freed = position = 0
         while position < len(packets):
             size, _, request, _ = REPLY_HEAD.unpack_from(packets, position)
@@ -182,13 +182,13 @@ class ClientShare:
             self._all.count(-freed)
 
     def keep_only(self, count: int) -> None:
-        """Take room only for the `count` bytes that are here, of a request that takes long: others needn't wait."""
+        """Reserve only the `count` received bytes of a slow request, so that other requests need not wait."""
         freed = self.arriving - count
         self.arriving = count
         self._all.count(-freed)
 
     def end(self) -> None:
-        """Give all room back: the connection has ended."""
+        """Release all capacity, because the connection has ended."""
         if self.is_waiting:
             self._all.leave(self)
         self._all.count(-self.arriving - sum(self.unanswered.values()))

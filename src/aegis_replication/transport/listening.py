@@ -25,7 +25,7 @@ _serving: "set[Port]" = set()
 
 
 class Port:
-    """A TCP port that this process has taken. Nobody can connect before `serve`."""
+    """A TCP port that this process has bound. It accepts no connections before `serve`."""
 
     def __init__(self, setting: str, sockets: Sequence[socket.socket]) -> None:
         host, self.number = sockets[0].getsockname()[:2]
@@ -39,11 +39,11 @@ class Port:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether its event loop has ended, so that nobody takes connections any more."""
+        """Whether its event loop has ended, so that nobody accepts connections any more."""
         return self._loop is not None and self._loop.is_closed()
 
     async def serve(self, factory: Callable[[], asyncio.Protocol], *, backlog: int) -> None:
-        """Take connections from now on. Raises ConfigError when another program listens on the same port by now."""
+        """Accept connections from now on. Raises ConfigError when another program listens on the same port by now."""
         self._loop = loop = asyncio.get_running_loop()
         _serving.add(self)
         try:
@@ -59,7 +59,7 @@ class Port:
             raise _cannot_listen(self._setting, error) from None
 
     def close(self) -> None:
-        """Stop listening. Connections that were taken go on."""
+        """Stop listening. Accepted connections stay open."""
         _serving.discard(self)
         for server in self._servers:
             server.close()
@@ -68,7 +68,7 @@ class Port:
 
 
 async def take_port(text: str, *, what: str) -> Port:
-    """Return the port at `text` ("host:port"), now taken. With port 0 the system chooses one.
+    """Bind and return the port at `text` ("host:port"). With port 0 the system chooses one.
 
     A port that an earlier event loop of this process has left open is closed first. Raises ConfigError when this
     process can't listen there.
@@ -98,7 +98,7 @@ async def take_port(text: str, *, what: str) -> Port:
 
 
 async def listen(factory: Callable[[], asyncio.Protocol], where: str | Port, *, what: str, backlog: int) -> Port:
-    """Take the port at `where` ("host:port"), unless it is taken already, and accept connections on it.
+    """Bind `where` ("host:port"), unless it is already bound, and accept connections on it.
 
     Raises ConfigError when this process can't listen there.
     """

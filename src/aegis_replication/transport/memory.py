@@ -38,21 +38,21 @@ class MemoryNetwork:
         return MemoryPeerTransport(self, own, peers, queue_bytes=queue_bytes)
 
     def cut(self, source: NodeId, target: NodeId, *, one_way: bool = False) -> None:
-        """Let nothing pass from `source` to `target`, nor back unless `one_way`."""
+        """Block traffic from `source` to `target`, and the reverse unless `one_way`."""
         self._cuts.add((source, target))
         if not one_way:
             self._cuts.add((target, source))
         self._refresh_all()
 
     def isolate(self, node: NodeId) -> None:
-        """Let nothing pass from or to `node`."""
+        """Block all traffic from and to `node`."""
         for other in list(self._members):
             if other != node:
                 self._cuts |= {(node, other), (other, node)}
         self._refresh_all()
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Unblock all traffic."""
         self._cuts.clear()
         self._refresh_all()
 
@@ -102,7 +102,7 @@ class MemoryNetwork:
         self._refresh_all()
 
     def leave(self, transport: "MemoryPeerTransport") -> None:
-        """Let nobody find this node any more."""
+        """Remove a node from the network."""
         with self._lock:
             if self._members.get(transport.own.node) is transport:
                 del self._members[transport.own.node]
@@ -130,7 +130,7 @@ def default_network(cluster: str) -> MemoryNetwork:
 
 
 class MemoryPeerTransport:
-    """One node's packets to and from the others. Keeps the contract `PeerTransport`."""
+    """One node's packets to and from the others. Implements `PeerTransport`."""
 
     loop: asyncio.AbstractEventLoop  # where the node lives, once started
 
@@ -156,11 +156,11 @@ class MemoryPeerTransport:
         self._network.join(self)
 
     def set_introduction(self, introduction: PeerInfo) -> None:
-        """Say this of the node from now on."""
+        """Set the peer info that later handshakes send."""
         self.own = with_peer_info(self.own, introduction)
 
     def set_peers(self, peers: Collection[NodeId]) -> None:
-        """Speak with these peers from now on. Others are cut off."""
+        """Communicate with these peers from now on. Disconnect all others."""
         self.peers = frozenset(peers) - {self.own.node}
         if self._handler is not None:
             self._network.join(self)
@@ -187,7 +187,7 @@ class MemoryPeerTransport:
         return set(self._up)
 
     async def stop(self) -> None:
-        """Let nobody find this node any more. The handler is told nothing more."""
+        """Leave the network. The handler gets no further calls."""
         if self._handler is None:
             return
         self._handler = None

@@ -22,7 +22,7 @@ from aegis_replication.transport.handshake import client_mismatch
 
 
 class MemoryClientPort:
-    """A port for clients that live on the node's own event loop. Keeps the contract `ClientPort`."""
+    """A port for clients that live on the node's own event loop. Implements `ClientPort`."""
 
     def __init__(self, own: Hello) -> None:
         self.own = msgspec.structs.replace(own, role="client")
@@ -31,7 +31,7 @@ class MemoryClientPort:
         self._next_connection = 1
 
     async def start(self, handler: ClientHandler) -> None:
-        """Take connections from now on."""
+        """Accept connections from now on."""
         self._handler = handler
 
     async def connect(self, hello: Hello, *, on_replies: OnReplies, on_lost: OnLost) -> "MemoryClientConnection":
@@ -48,8 +48,8 @@ class MemoryClientPort:
         return connection
 
     def set_cluster_origin(self, origin: int) -> None:
-        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""
-        # The port doesn't set REPORTS_ORIGIN: a node of the client's own program is usable before it has an origin.
+        """Report the cluster id to clients, including connected ones; 0: not known yet."""
+        # The port doesn't set REPORTS_ORIGIN: a node of the client's own program is usable before it has a cluster id.
         if origin != self.own.origin:
             self.own = msgspec.structs.replace(self.own, origin=origin)
             for connection in self._connections.values():
@@ -85,7 +85,7 @@ class MemoryClientPort:
 
 
 class MemoryClientConnection:
-    """A client's connection to a MemoryClientPort. Keeps the contract `ClientConnection`."""
+    """A client's connection to a MemoryClientPort. Implements `ClientConnection`."""
 
     __slots__ = (
         "features",
@@ -127,7 +127,7 @@ class MemoryClientConnection:
             self._loop.call_soon(self._hand_over)
 
     def close(self) -> None:
-        """Send what waits, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
+        """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if not self._is_closed:
             self._hand_over()
             self._is_closed = True

@@ -1,6 +1,6 @@
 """Host names and their IP addresses.
 
-Each lookup runs in a thread of its own, so that a name server that doesn't answer holds up nothing but the connections
+Each lookup runs in a thread of its own, so that a name server that doesn't answer blocks nothing but the connections
 to that one name.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
-PATIENCE_SECONDS: Final = 0.25  # for a lookup, when an earlier one has found addresses that can be dialed
+FALLBACK_SECONDS: Final = 0.25  # for a lookup, when an earlier one has found addresses that can be dialed
 LOOKUPS_MAX: Final = 256  # at a time, in this process
 KNOWN_MAX: Final = 1024  # names whose addresses are remembered
 
@@ -23,13 +23,13 @@ _Found: TypeAlias = "tuple[str, ...] | OSError"
 
 
 class _Lookup:
-    """One lookup under way, and who waits for it."""
+    """A running lookup and its waiters."""
 
     __slots__ = ("is_slow", "listeners")
 
     def __init__(self) -> None:
         self.listeners: set[Callable[[_Found], None]] = set()  # called with the answer, in the lookup's thread
-        self.is_slow = False  # somebody has waited for PATIENCE_SECONDS in vain
+        self.is_slow = False  # a caller has timed out after FALLBACK_SECONDS
 
 
 class Names:
@@ -43,9 +43,9 @@ class Names:
     async def find(self, host: str) -> tuple[str, ...]:
         """Return the IP addresses of `host`, the preferred one first. An IP address is returned as it is.
 
-        While the name server is slow or in trouble, the addresses that it gave last are returned. Raises OSError when
+        While the name server is slow or failing, the addresses that it gave last are returned. Raises OSError when
         there is no such name, or when the lookup fails and no earlier one has found an address. If the caller is
-        cancelled, the lookup goes on for the next one.
+        cancelled, the lookup continues for the next one.
         """
         if is_ip_address(host):
             return (host,)
@@ -55,12 +55,12 @@ class Names:
         def listen(found: _Found) -> None:
             """Pass the answer from the lookup's thread to the caller's event loop."""
             with contextlib.suppress(RuntimeError):  # that loop has ended
-                loop.call_soon_threadsafe(_settle, answer, found)
+                loop.call_soon_threadsafe(_resolve_waiter, answer, found)
 
         with self._listening(host, listen) as (lookup, known):
             if known:
                 if not lookup.is_slow:
-                    await asyncio.wait({answer}, timeout=PATIENCE_SECONDS)
+                    await asyncio.wait({answer}, timeout=FALLBACK_SECONDS)
                 if not answer.done():
                     lookup.is_slow = True
                     return known
@@ -73,7 +73,7 @@ class Names:
         answers: queue.SimpleQueue[_Found] = queue.SimpleQueue()
         with self._listening(host, answers.put) as (_, known):
             try:
-                return _usable(answers.get(timeout=min(seconds, PATIENCE_SECONDS) if known else seconds), known)
+                return _usable(answers.get(timeout=min(seconds, FALLBACK_SECONDS) if known else seconds), known)
             except queue.Empty:
                 if known:
                     return known
@@ -93,7 +93,7 @@ class Names:
                 lookup.listeners.discard(listener)
 
     def is_waiting(self, host: str) -> bool:
-        """Return whether a lookup of `host` is under way."""
+        """Return whether a lookup of `host` is in progress."""
         with self._lock:
             return host in self._running
 
@@ -171,12 +171,12 @@ def _as_text(address: tuple[Any, ...]) -> str:
 
 
 def _is_passing(error: OSError) -> bool:
-    """Return whether `error` means that the name server is in trouble, rather than that there is no such name."""
+    """Return whether `error` means that the name server is failing, rather than that there is no such name."""
     return not isinstance(error, socket.gaierror) or error.errno in (socket.EAI_AGAIN, socket.EAI_FAIL)
 
 
 def _usable(found: _Found, known: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the addresses that were found, or those `known` before if the name server is in trouble."""
+    """Return the addresses that were found, or those `known` before if the name server is failing."""
     if isinstance(found, tuple):
         return found
     if known and _is_passing(found):
@@ -184,7 +184,7 @@ def _usable(found: _Found, known: tuple[str, ...]) -> tuple[str, ...]:
     raise found
 
 
-def _settle(answer: "asyncio.Future[_Found]", found: _Found) -> None:
+def _resolve_waiter(answer: "asyncio.Future[_Found]", found: _Found) -> None:
     """Answer a caller that still waits."""
     if not answer.done():
         answer.set_result(found)

@@ -1,4 +1,4 @@
-"""The bytes of one TCP connection, cut into the other side's handshake and the packets behind it."""
+"""The bytes of one TCP connection, cut into the other side's handshake and the packets after it."""
 
 from typing import Final
 
@@ -7,11 +7,11 @@ from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.transport.handshake import take_hello
 
 MALFORMED: Final = (ProtocolError, LimitExceeded)
-"""What bytes that aren't the protocol raise while they are taken apart. The connection is closed then."""
+"""The errors that parsing malformed bytes can raise. They close the connection."""
 
 
 class PacketBuffer:
-    """Bytes that came and aren't taken yet. A length is checked before anything is stored for it."""
+    """A buffer of received, unparsed bytes. A packet's length is checked before its bytes are stored."""
 
     __slots__ = ("_needed", "_rest")
 
@@ -22,7 +22,7 @@ class PacketBuffer:
     def take_hello(self, data: bytes) -> Hello | None:
         """Return the handshake that `data` completes; None while there is more to come.
 
-        What came behind it stays here: call `take(b"", ...)` for it. Raises ProtocolError for anything else.
+        What came after it stays here: call `take(b"", ...)` for it. Raises ProtocolError for anything else.
         """
         self._rest += data
         return take_hello(self._rest)

@@ -1,4 +1,4 @@
-"""Log lines that others can cause, kept few and printable."""
+"""Rate limiting and escaping of log lines that remote callers can trigger."""
 
 import logging
 from collections.abc import Callable
@@ -11,9 +11,9 @@ _PAUSE_SECONDS: Final = 1.0  # between two lines about one subject
 
 
 class Reporter:
-    """Writes log lines about the mistakes of others: at most one a second for each subject. The rest are counted.
+    """Logs errors of remote callers, at most one line per second and subject. Suppressed lines are counted.
 
-    Subjects must be few, such as the peers' names and "strangers": never make one of what a stranger sent.
+    Subjects must be few, such as the peers' names and "strangers": never derive one from untrusted input.
     """
 
     __slots__ = ("_clock", "_last", "_log", "_prefix", "_withheld")
@@ -26,7 +26,7 @@ class Reporter:
         self._withheld: dict[str, int] = {}  # by subject, how many lines were left out since
 
     def log(self, text: str, level: int = logging.INFO) -> None:
-        """Log `text` in any case. For what seldom happens by itself."""
+        """Log `text` without rate limiting. Use this for rare events."""
         self._log.log(level, "%s%s", self._prefix, _after_fields(text))
 
     def log_change(self, subject: str, text: str, level: int = logging.WARNING) -> None:
@@ -47,7 +47,7 @@ class Reporter:
         self._log.log(level, "%s%s%s", self._prefix, _after_fields(text), more)
 
     def forget(self, subject: str) -> None:
-        """Forget the lines about `subject`, whose trouble is over. The next one is logged even if it says the same."""
+        """Reset `subject` after its problem is resolved, so that the next line is logged even if it is a repeat."""
         self._last.pop(subject, None)
         self._withheld.pop(subject, None)
 
@@ -58,6 +58,6 @@ def _after_fields(text: str) -> str:
 
 
 def quoted(value: str | bytes, length_max: int = 64) -> str:
-    """Return a stranger's text or bytes fit for a log line: in quotation marks, escaped, and cut to `length_max`."""
+    """Return untrusted text or bytes for a log line: quoted, escaped, and truncated to `length_max`."""
     shown = ascii(value[:length_max])
     return shown + "..." if len(value) > length_max else shown

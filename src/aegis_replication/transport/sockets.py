@@ -45,7 +45,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
 
 
 def close_copy(transport: asyncio.BaseTransport) -> None:
-    """Close a forked child's copy of a connection. The parent's connection goes on."""
+    """Close a forked child's copy of a connection. The parent's connection continues."""
     if (connection := transport.get_extra_info("socket")) is not None:
         let_go([connection.fileno()])
 

@@ -22,7 +22,7 @@ from aegis_replication.transport.tls_layer import subject_error_of, with_tls
 DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
 # Strangers can hold so many more: clients that wait for their refusal, callers of the port for peers, and of HTTP.
 DESCRIPTORS_OF_STRANGERS: Final = 64 + 64 + 80
-SURPLUS_MAX: Final = 64  # callers above the limits that are told so at a time; the others are closed without a word
+SURPLUS_MAX: Final = 64  # callers above the limits that are told so at a time; the others are closed silently
 
 _PORT_LIMITS: Final = PortLimits()
 
@@ -37,22 +37,22 @@ def port_limits(uncommitted_bytes_max: int, **others: int) -> PortLimits:
 
 
 class PortStatistics(msgspec.Struct, frozen=True):
-    """What a port has counted so far."""
+    """The counters of a client port."""
 
     connections: int  # now, after their handshake
     accepted: int
     refused: int  # told why in the handshake
     surplus: int  # above a limit
-    garbage: int  # closed for other bytes than the protocol's
+    garbage: int  # closed for malformed data
     late: int  # closed by a deadline: handshake, packet, idle
     stalled: int  # closed because replies weren't read
 
 
 class TcpClientPort:
-    """A node's port for clients. Keeps the contract `ClientPort`.
+    """A node's port for clients. Implements `ClientPort`.
 
     `own` names the node and its cluster, and the limits that clients are told. `listen` is "host:port", or a port that
-    was taken already.
+    was bound already.
     """
 
     kind: TransportKind = "tcp"  # of the clients that are served
@@ -69,7 +69,7 @@ class TcpClientPort:
     ) -> None:
         self.own = fit_hello(msgspec.structs.replace(own, role="client", commands=b""))
         self.limits = limits
-        self.address = listen if isinstance(listen, str) else listen.address  # where it really listens, once started
+        self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
         self.peer_address = peer_address  # for a peer that comes here by mistake
         self.counts: Counter[str] = Counter()
         self.handler: ClientHandler
@@ -83,7 +83,7 @@ class TcpClientPort:
         self._all_closed.set()
         self.credentials = credentials
         self._listen = listen
-        self._port: Port | None = None  # while it takes connections
+        self._port: Port | None = None  # while it accepts connections
         self._timer: asyncio.TimerHandle | None = None
         self._next_number = 1
 
@@ -98,7 +98,7 @@ class TcpClientPort:
         self._timer = loop.call_later(1.0, self._each_second, loop)
 
     def set_cluster_origin(self, origin: int) -> None:
-        """Report the origin of the node's cluster to clients, including connected ones; 0: not known yet."""
+        """Report the cluster id to clients, including connected ones; 0: not known yet."""
         if origin != self.own.origin:
             for connection in [*self.connections.values()]:
                 if connection.features & REPORTS_ORIGIN:
@@ -119,7 +119,7 @@ class TcpClientPort:
             found.reply(packets, count)
 
     def statistics(self) -> PortStatistics:
-        """Return the counts as they are now."""
+        """Return the current counters."""
         counts = {name: self.counts[name] for name in PortStatistics.__struct_fields__ if name != "connections"}
         return PortStatistics(connections=len(self.connections), **counts)
 
@@ -141,7 +141,7 @@ class TcpClientPort:
 
     @property
     def is_open(self) -> bool:
-        """Whether the port takes connections."""
+        """Whether the port accepts connections."""
         return self._port is not None
 
     def check_deadlines(self) -> None:
@@ -157,7 +157,7 @@ class TcpClientPort:
         self.check_deadlines()
         self._timer = loop.call_later(1.0, self._each_second, loop)
 
-    # --- what connections tell ---
+    # --- connection callbacks ---
 
     def on_connected(self, connection: AcceptedClient) -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
@@ -198,7 +198,7 @@ class TcpClientPort:
         self.report.log_change("stranger", text)
 
     def on_accepted(self, connection: AcceptedClient) -> int:
-        """Return the number of a connection whose handshake is over."""
+        """Return the number of a connection whose handshake is complete."""
         number = self._next_number
         self._next_number += 1
         self.connections[number] = connection

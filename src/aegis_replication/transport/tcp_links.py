@@ -1,4 +1,4 @@
-"""The link to one peer: it dials the peer again and again, and sends it urgent packets before bulk."""
+"""The link to one peer, which reconnects automatically and sends urgent packets before bulk packets."""
 
 import asyncio
 import logging
@@ -34,7 +34,7 @@ _WRONG_HOSTS_MAX: Final = 16  # IP addresses of one name
 
 
 class LinkCounts(msgspec.Struct):
-    """What became of the packets for one peer, and how long it takes to answer a sign of life."""
+    """The packet counters and keepalive round-trip times of one peer."""
 
     sent: int = 0
     dropped_unreachable: int = 0
@@ -44,7 +44,7 @@ class LinkCounts(msgspec.Struct):
 
 
 class Backoff:
-    """How long to wait before the next attempt: 20 ms at first, doubled up to a second, give or take half of it."""
+    """Exponential backoff from 20 ms to one second, with 50% jitter."""
 
     __slots__ = ("_random", "_seconds")
 
@@ -144,7 +144,7 @@ class PeerLink:
     # --- sending ---
 
     def send(self, packet: bytes, *, bulk: bool) -> None:
-        """Write a packet at once, or keep it until the socket takes more. Without room for it, it is dropped."""
+        """Write a packet, or queue it until the socket is writable. If the queue is full, drop the packet."""
         transport = self._transport
         if transport is None:
             self.counts.dropped_unreachable += 1
@@ -180,7 +180,7 @@ class PeerLink:
             self._send_waiting(transport)
 
     def send_all(self, packets: Sequence[tuple[bytes, bool]]) -> None:
-        """Send packets, each given with whether it is bulk: in one write if they are small and the socket has room."""
+        """Send packets, each given with whether it is bulk: in one write if they are small and fit the socket."""
         parts = [packet for packet, _ in packets]
         if self._transport is not None and not self._is_paused and sum(map(len, parts)) <= PIECE_BYTES:
             self.counts.sent += len(parts)
@@ -230,7 +230,7 @@ class PeerLink:
     # --- connecting ---
 
     def start(self) -> None:
-        """Begin to dial, and go on until `stop`."""
+        """Begin to dial, and continue until `stop`."""
         self._task = asyncio.get_running_loop().create_task(self._keep_connected(), name=f"link to {self.peer}")
 
     async def stop(self) -> None:
@@ -264,7 +264,7 @@ class PeerLink:
             self._connection.lose(reason)
 
     def check_alive(self) -> None:
-        """Ask the peer for a sign of life, or end the connection when several calls in a row have found none.
+        """Send a keepalive, or close the connection after several consecutive checks without an answer.
 
         To be called at a steady pace.
         """
@@ -275,7 +275,7 @@ class PeerLink:
         """Dial the peer whenever there is no connection, with growing pauses."""
         while True:
             self._retry.clear()
-            if await self._connect_once() >= BACKOFF_MAX_SECONDS:  # one that never holds is not dialed in a rush
+            if await self._connect_once() >= BACKOFF_MAX_SECONDS:  # keep backing off if connections are short-lived
                 self._backoff.reset()
             await wait_for_event(self._retry, self._backoff.next_seconds())
             if self._retry.is_set():
@@ -338,14 +338,14 @@ class PeerLink:
         """
         return f"{self.peer} at {address}"
 
-    # --- what the connection tells ---
+    # --- connection callbacks ---
 
     def on_connected(self, connection: DialedPeer) -> None:
-        """Take this connection for the link's own; the handshake follows."""
+        """Adopt this connection as the link's own; the handshake follows."""
         self._connection = connection
 
     def on_hello(self, connection: DialedPeer, hello: Hello) -> str:
-        """Judge the peer's handshake. Returns why the connection is no good; "" when packets may be sent."""
+        """Judge the peer's handshake. Returns why the connection is unusable; "" when packets may be sent."""
         if hello.refusal:
             if (hello.role, hello.cluster, hello.node) == ("peer", self.own.cluster, self.peer):
                 self._handler.on_peer_refused(hello)
@@ -380,11 +380,11 @@ class PeerLink:
         return self._handler.judge_peer(hello)
 
     def on_answer(self, seconds: float) -> None:
-        """Count an answer to a sign of life, which took `seconds`."""
+        """Count an answer to a keepalive, which took `seconds`."""
         self.counts.round_trips.observe(seconds)
 
     def on_lost(self, connection: DialedPeer, reason: str) -> None:
-        """Drop what waits for this connection, which has ended. Its senders send it anew."""
+        """Drop queued data for this connection, which has ended. Its senders send it again."""
         if connection is not self._connection:
             return
         was_up = self._transport is not None
@@ -394,7 +394,7 @@ class PeerLink:
             self._handler.on_peer_down(self.peer)
 
     def _forget_connection(self) -> None:
-        """Note that the link is down, and drop what waits for it."""
+        """Note that the link is down, and drop queued data for it."""
         self._connection = self._transport = self.hello = None
         self._is_paused = False
         self._urgent.clear()
@@ -407,7 +407,7 @@ class PeerLink:
             self._is_paused = True
 
     def on_capacity(self, connection: DialedPeer) -> None:
-        """Go on sending."""
+        """Continue sending."""
         if connection is self._connection:
             self._is_paused = False
             if self._transport is not None:

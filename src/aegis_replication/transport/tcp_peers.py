@@ -38,7 +38,7 @@ UNIDENTIFIED_MAX: Final = 64  # connections that haven't shaken hands yet
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):
-    """What a transport has counted so far; by peer where packets are concerned."""
+    """The counters of a peer transport. Packets are counted per peer."""
 
     connected: tuple[NodeId, ...]
     queued_bytes: dict[NodeId, int]
@@ -46,19 +46,19 @@ class PeerStatistics(msgspec.Struct, frozen=True):
     dropped_unreachable: dict[NodeId, int]
     dropped_full: dict[NodeId, int]
     dropped_too_large: dict[NodeId, int]
-    round_trips: dict[NodeId, Histogram]  # seconds from a sign of life to the answer to it
+    round_trips: dict[NodeId, Histogram]  # seconds from a keepalive to the answer to it
     received: int
     refused: int  # callers told why in the handshake
     replaced: int  # connections that gave way to a newer one of the same peer
-    garbage: int  # closed for other bytes than the protocol's
-    late: int  # closed without a handshake in time, or without a sign of life
+    garbage: int  # closed for malformed data
+    late: int  # closed without a handshake in time, or without a keepalive
 
 
 class TcpPeerTransport:
-    """Packets between nodes over TCP. Keeps the contract `PeerTransport`.
+    """Packets between nodes over TCP. Implements `PeerTransport`.
 
     `own` names the node, its cluster, incarnation, limits and where its clients connect. `peers` maps the others' ids
-    to "host:port" (this node's own line may be in it). `listen` is "host:port" too, or a port that was taken already.
+    to "host:port" (this node's own line may be in it). `listen` is "host:port" too, or a port that was bound already.
     When `send` returns, the packet is the system's unless the peer's socket is full: nothing waits for the end of a
     turn of the loop.
     """
@@ -77,7 +77,7 @@ class TcpPeerTransport:
     ) -> None:
         """`queue_bytes` may wait for one peer before bulk packets are dropped; by default, two of the largest."""
         self.own = fit_hello(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)))
-        self.address = listen if isinstance(listen, str) else listen.address  # where it really listens, once started
+        self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
         self.counts: Counter[str] = Counter()
         self.handler: PeerHandler
         self.report: Reporter
@@ -90,7 +90,7 @@ class TcpPeerTransport:
         self.credentials = credentials
         self._links: dict[NodeId, PeerLink] = {}
         self._listen = listen
-        self._port: Port | None = None  # while it takes connections
+        self._port: Port | None = None  # while it accepts connections
         self._timer: asyncio.TimerHandle | None = None
         self._stopping: set[asyncio.Task[None]] = set()
         self._peers: dict[NodeId, str] = {}
@@ -111,13 +111,13 @@ class TcpPeerTransport:
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
 
     def set_introduction(self, introduction: PeerInfo) -> None:
-        """Say this of the node in every handshake from now on."""
+        """Set the peer info that later handshakes send."""
         self.own = with_peer_info(self.own, introduction)
         for link in self._links.values():
             link.own = with_peer_info(link.own, introduction)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Speak with these peers from now on, at these addresses ("": not known). Others are cut off.
+        """Communicate with these peers from now on, at these addresses ("": not known). Disconnect all others.
 
         Where the cluster doesn't know an address, or nobody answers there, the one given at the start is tried. A peer
         without any address may call, and isn't called. The same holds if its address is malformed, which is logged.
@@ -127,7 +127,7 @@ class TcpPeerTransport:
             self._follow_peers()
 
     def _follow_peers(self) -> None:
-        """Cut off those who are no peers any more, and dial the others."""
+        """Disconnect removed peers, and dial the current ones."""
         wanted = {peer: at for peer, at in self._peers.items() if at and self._is_address(peer, at)}
         for peer, connection in list(self.accepted.items()):
             if peer not in self._peers or self.find_refusal(connection.hello):  # the node may know more than before
@@ -147,7 +147,7 @@ class TcpPeerTransport:
                 link.start()
 
     def _is_address(self, peer: NodeId, address: str) -> bool:
-        """Return whether `address` can be dialed. What a peer says of itself must not end this node."""
+        """Return whether `address` can be dialed. A malformed address from a peer must not stop this node."""
         try:
             parse_address(address, what=f"address of peer {peer}")
         except ConfigError as error:
@@ -191,7 +191,7 @@ class TcpPeerTransport:
         return {peer for peer, link in self._links.items() if link.hello is not None}
 
     def statistics(self) -> PeerStatistics:
-        """Return the counts as they are now."""
+        """Return the current counters."""
         links = sorted(self._links.items())
         return PeerStatistics(
             connected=tuple(sorted(self.connected())),
@@ -205,7 +205,7 @@ class TcpPeerTransport:
         )
 
     async def stop(self) -> None:
-        """Close everything. The handler is told nothing more."""
+        """Close everything. The handler gets no further calls."""
         if self._timer is not None:
             self._timer.cancel()
         if self._port is None:
@@ -223,15 +223,15 @@ class TcpPeerTransport:
             connection.transport.abort()
         await asyncio.sleep(0)
 
-    # --- what accepted connections tell ---
+    # --- connection callbacks ---
 
     @property
     def is_open(self) -> bool:
-        """Whether the port takes connections."""
+        """Whether the port accepts connections."""
         return self._port is not None
 
     def check_alive(self) -> None:
-        """Check the deadlines of handshakes, and signs of life in both directions. Called every half a second."""
+        """Check the deadlines of handshakes, and keepalives in both directions. Called every half a second."""
         for link in self._links.values():
             link.check_alive()
         for connection in [*self.accepted.values(), *self.unidentified, *self.closing]:
@@ -253,7 +253,7 @@ class TcpPeerTransport:
             self.on_late(oldest, f"more than {UNIDENTIFIED_MAX} connections without a handshake")
 
     def find_refusal(self, hello: Hello) -> Refusal | None:
-        """Return why the caller gets no connection; None when it gets one."""
+        """Return why the caller is refused; None if it is accepted."""
         if reason := peer_mismatch(self.own, hello):
             return Refusal(REFUSED_FOR_GOOD, reason)
         if (other := self.accepted.get(hello.node)) is not None and other.is_alive_elsewhere(hello):
@@ -264,7 +264,7 @@ class TcpPeerTransport:
         return None
 
     def on_refused(self, connection: AcceptedPeer, hello: Hello, reason: str) -> None:
-        """Count a caller that gets no connection, and log why."""
+        """Count a caller that is refused, and log why."""
         self.counts["refused"] += 1
         subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
         self.report.log_change(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
@@ -279,7 +279,7 @@ class TcpPeerTransport:
         self.report.log_change("stranger", text)
 
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
-        """Take this connection for the peer's only one, and see that the link to the peer comes up."""
+        """Adopt this connection as the peer's only one, and see that the link to the peer comes up."""
         self.unidentified.pop(connection, None)
         old = self.accepted.get(hello.node)
         if old is not None:
@@ -289,7 +289,7 @@ class TcpPeerTransport:
         self.handler.on_peer_called(hello)
         link = self._links.get(hello.node)
         if link is None:
-            return  # its address isn't known yet; it may be in the introduction
+            return  # its address isn't known yet; it may be in the peer info
         if link.hello is not None and link.hello.incarnation != hello.incarnation:
             link.reconnect("the peer is a new incarnation")
         link.retry_now()
@@ -306,7 +306,7 @@ class TcpPeerTransport:
         connection.abort()
 
     def on_malformed(self, connection: AcceptedPeer, error: Exception) -> None:
-        """End a connection that brought other bytes than the protocol's."""
+        """End a connection that sent malformed data."""
         self.counts["garbage"] += 1
         self.report.log_seldom("garbage", f"closed {connection.remote}: {error}")
         connection.abort()
@@ -319,7 +319,7 @@ class TcpPeerTransport:
             self._all_closed.set()
 
     def _forget(self, connection: AcceptedPeer) -> None:
-        """Count on this connection no more."""
+        """Stop tracking a connection."""
         self.unidentified.pop(connection, None)
         if self.accepted.get(connection.peer) is connection:
             del self.accepted[connection.peer]

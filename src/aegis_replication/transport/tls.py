@@ -40,7 +40,7 @@ class Tls(msgspec.Struct, frozen=True):
 
         aegis.connect("aegis://n1:7480", tls=aegis.Tls("certs/alice.crt"))
 
-    * `cert`: the own certificate. A client that shows a token instead gives only `ca`.
+    * `cert`: the local certificate. A client that shows a token instead gives only `ca`.
     * `key`: the private key; by default the file beside `cert` that ends in .key.
     * `ca`: the certificates of the trusted authorities; by default ca.crt beside `cert`.
     * `mode`: "prefer" also makes and takes plain connections, while a running cluster turns TLS on.
@@ -184,13 +184,13 @@ class Credentials:
         self.current()
 
     def peer_refusal(self, node: NodeId, certified: Certified | None, *, is_encrypted: bool) -> str:
-        """Return why a caller that claims to be `node` gets no connection as a peer; "" if TLS doesn't object."""
+        """Return why a caller that claims to be `node` is refused as a peer; "" if TLS doesn't object."""
         if is_encrypted:
             return node_mismatch(certified, node or "?")
         return "this port requires TLS: start the node with --tls-cert" if self.is_required else ""
 
     def client_refusal(self, certified: Certified | None, *, is_encrypted: bool, subject_error: str = "") -> str:
-        """Return why a caller gets no connection as a client; "" if TLS doesn't object.
+        """Return why a caller is refused as a client; "" if TLS doesn't object.
 
         If the caller has shown a certificate with an invalid subject, `subject_error` says what is wrong with it.
         """
@@ -207,7 +207,7 @@ class Credentials:
         return ""
 
     def verify_chain(self, *, as_server: bool) -> None:
-        """Raise ssl.SSLError unless the own certificate is valid for a client, and with `as_server` for a server."""
+        """Raise ssl.SSLError unless the local certificate is valid for a client, and with `as_server` for a server."""
         dialing = self._make_context(ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE, is_server=False)
         _shake_hands(dialing, self._make_context(ssl.CERT_REQUIRED, is_server=True))
 
@@ -236,7 +236,7 @@ class Credentials:
         return loaded
 
     def _read_intermediates(self) -> list[Any]:
-        """Return the certificates of the authorities in the own certificate's file. Raises ConfigError."""
+        """Return the certificates of the authorities in the local certificate's file. Raises ConfigError."""
         parser = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         _load_authorities(parser, self._cert, "cert")
         return parser.get_ca_certs()

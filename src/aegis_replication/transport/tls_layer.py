@@ -1,7 +1,8 @@
 """TLS between a socket's transport and a protocol, for connections that are dialed and those that are accepted.
 
 OpenSSL does the TLS. The event loops' own layers aren't used: they take 256 KiB for each connection before its first
-byte, hide a connection from its port's limits until the handshake is over, and can't share a port with plain callers.
+byte, hide a connection from its port's limits until the handshake is complete, and can't share a port with plain
+callers.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason
 
-HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is over
+HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is complete
 HANDSHAKES_MAX: Final = 1024  # unfinished on one port; the oldest gives way
 STEPS_PER_TURN: Final = 2  # of one port's handshakes; each computes for up to a few milliseconds
 
@@ -232,7 +233,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
             self._socket.write(self._outgoing.read())
 
     def close(self) -> None:
-        """Send what waits and TLS's closing alert, then close. The other side's alert isn't awaited."""
+        """Send buffered data and TLS's closing alert, then close. The other side's alert isn't awaited."""
         if self.is_encrypted and not self._socket.is_closing():
             with contextlib.suppress(ssl.SSLError):
                 self._tls.unwrap()
@@ -298,7 +299,7 @@ class _Dialed(_Layer):
     ) -> None:
         super().__init__()
         self.protocol = asyncio.Protocol()
-        self.is_decided = asyncio.Event()  # the handshake is over, or the connection is
+        self.is_decided = asyncio.Event()  # the handshake is complete, or the connection is
         self.was_answered = False
         self._factory, self._node = factory, node
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=_sni(server_name))
@@ -399,7 +400,7 @@ class _Accepted(_Layer):
         self._socket.abort()
 
     def _refuse(self, failure: Exception) -> None:
-        """Tell the port, once, why this caller gets no connection."""
+        """Tell the port, once, why this caller is refused."""
         if not self.failure:
             self.failure = failure
             self._acceptor.on_refused(f"refused {remote_address(self._socket)}: {failure}")

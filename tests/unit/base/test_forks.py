@@ -101,7 +101,7 @@ async def test_a_child_that_uses_its_parents_database_is_told_so(tmp_path: Path)
 
         with child(use) as said:
             assert f"forked from process {os.getpid()}" in said
-            assert "open or connect anew here" in said
+            assert "open or connect again here" in said
 
 
 async def test_a_child_that_uses_its_parents_raft_node_is_told_so() -> None:

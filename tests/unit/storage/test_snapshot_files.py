@@ -144,7 +144,7 @@ def test_an_older_snapshot_that_the_log_reaches_takes_the_place_of_a_damaged_one
     assert list(lab.storage.snapshots.pieces(1, EntryId(1, 4))) == PIECES
     [note] = lab.storage.notes
     assert note.startswith(f"{path_of(lab)}: damaged at byte ")
-    assert note.endswith(": not needed, the log reaches back behind it")
+    assert note.endswith(": not needed, the log starts before it")
     assert lab.restart()[1] == found
 
 

@@ -186,7 +186,7 @@ async def test_a_node_that_falls_silent_is_pinged_and_then_given_up(sandbox: Any
     connection.check_alive()
 
     assert len(ear.lost) == 1
-    assert "no sign of life" in ear.lost[0]
+    assert "no keepalive" in ear.lost[0]
     assert {packet[0] for packet in pings} == {PING}
 
 
@@ -211,7 +211,7 @@ async def test_the_checks_go_on_by_themselves_until_the_connection_ends(sandbox:
     await ear.connect(address, ping_seconds=0.001)
     await until(lambda: ear.lost)
 
-    assert "no sign of life" in ear.lost[0]
+    assert "no keepalive" in ear.lost[0]
 
 
 async def test_a_cancelled_connect_leaves_no_connection_behind(sandbox: Any, until: Any) -> None:

@@ -54,7 +54,7 @@ async def test_addresses_found_last_serve_while_the_name_server_is_silent(name_s
 async def test_a_name_server_in_trouble_forgets_no_name_and_one_that_denies_it_does(
     name_server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_replication.transport.names.PATIENCE_SECONDS", 60.0)
+    monkeypatch.setattr("aegis_replication.transport.names.FALLBACK_SECONDS", 60.0)
     names = Names()
     name_server.addresses["n1.test"] = ["127.0.0.1"]
     await names.find("n1.test")

@@ -231,7 +231,7 @@ async def test_only_signs_of_life_may_come_back_on_a_link(
 
     assert sandbox.heard.packets == []
     lost = next(record.message for record in caplog.records if "lost: " in record.message)
-    assert "no sign of life" not in lost, "given up for its silence, not for its nonsense"
+    assert "no keepalive" not in lost, "given up for its silence, not for its nonsense"
 
 
 async def test_bytes_that_come_after_a_link_was_given_up_do_not_revive_it(sandbox: Any, until: Any) -> None:

@@ -1,4 +1,4 @@
-"""Requests for pages, and answers to them: JSON or text, never HTML."""
+"""HTTP requests and responses. A response is JSON or text, never HTML."""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -16,7 +16,7 @@ class Request(msgspec.Struct, frozen=True):
 
     method: str = "GET"
     path: str = "/"
-    query: str = ""  # the part of the address behind the question mark
+    query: str = ""  # the query string
     host: str = ""
     accept: str = ""
     has_body: bool = False
@@ -40,7 +40,7 @@ Page: TypeAlias = Callable[[Request], Answer]
 
 
 def as_json(value: Any, status: int = 200) -> Answer:
-    """Return `value` as JSON, indented for people."""
+    """Return `value` as indented JSON."""
     return Answer(status, msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 

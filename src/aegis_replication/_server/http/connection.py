@@ -21,11 +21,11 @@ _LINGER_READS: Final = 16
 
 
 class HttpLimits(msgspec.Struct, frozen=True):
-    """What one caller, and all of them together, may take."""
+    """Resource limits per HTTP caller and per port."""
 
     connections: int = 64
     connections_per_address: int = 32  # so that one machine can't keep probes and monitors out
-    surplus: int = 16  # callers above that who are told so at a time; the others are closed without a word
+    surplus: int = 16  # excess callers that get a refusal at a time; the rest are closed silently
     head_bytes: int = 8192  # of a request line and its headers
     head_seconds: float = 5.0  # from a connection's beginning, or a request's first byte, to the end of its head
     idle_seconds: float = 75.0  # between two requests; a monitor that asks once a minute keeps its connection
@@ -33,13 +33,13 @@ class HttpLimits(msgspec.Struct, frozen=True):
 
 
 class Port(Protocol):
-    """What a connection needs of the port that has accepted it, and tells it."""
+    """The interface of the accepting port, as used by a connection."""
 
     report: Reporter
 
     @property
     def limits(self) -> HttpLimits:
-        """What callers may take."""
+        """The port's resource limits."""
 
     async def answer(self, request: Request) -> Answer:
         """Return the answer to a request."""
@@ -61,7 +61,7 @@ class HttpConnection:
     def __init__(self, port: Port, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._port, self._reader, self._writer = port, reader, writer
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=port.limits.head_bytes)
-        self._is_head = False  # the caller asks for the head of an answer alone
+        self._is_head = False  # a HEAD request
         self.remote = remote_address(as_transport(writer.transport))
         writer.transport.set_write_buffer_limits(high=0)  # so `drain` returns when the system has all bytes
 
@@ -112,13 +112,13 @@ class HttpConnection:
         """Whether a request has begun that isn't complete."""
         return bool(self._http.trailing_data[0])
 
-    async def _next_request(self, patience_seconds: float) -> Request | None:
+    async def _next_request(self, timeout_seconds: float) -> Request | None:
         """Return the next request as soon as its head is complete; None when the caller has left.
 
-        The caller has `patience_seconds` until the first byte, and `head_seconds` from then on. Raises TimeoutError
+        The caller has `timeout_seconds` until the first byte, and `head_seconds` from then on. Raises TimeoutError
         when it takes longer.
         """
-        until = asyncio.get_running_loop().time() + patience_seconds
+        until = asyncio.get_running_loop().time() + timeout_seconds
         had_begun = False
         while True:
             event = self._http.next_event()
@@ -143,7 +143,7 @@ class HttpConnection:
             self._http.next_event()  # the end of the request
         self._is_head = event.method == b"HEAD"
         target = event.target.decode("latin-1")
-        if "://" in target:  # a whole address, as proxies are asked for
+        if "://" in target:  # an absolute URL, as sent to proxies
             target = "/" + target.partition("://")[2].partition("/")[2]
         path, _, query = target.partition("?")
         scheme, _, token = headers.get(b"authorization", "").partition(" ")
@@ -207,7 +207,7 @@ class HttpConnection:
             raise
 
     async def _linger(self) -> None:
-        """End the answers, and read on for a moment until the caller has closed: so the last answer isn't lost."""
+        """Stop sending, and read briefly until the caller closes, so that the last response is not lost."""
         if self._writer.can_write_eof():
             self._writer.write_eof()
         try:

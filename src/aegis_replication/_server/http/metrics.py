@@ -1,4 +1,4 @@
-"""The page for Prometheus: all figures as they are now, in its text format or as OpenMetrics."""
+"""The metrics page, in the Prometheus text format or as OpenMetrics."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
@@ -25,17 +25,17 @@ TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 Source: TypeAlias = Callable[[], Iterable[MetricSample]]
-"""A function that gives figures as they are now."""
+"""A function that returns current metric samples."""
 
 
 def metrics_page(sources: Sequence[Source]) -> Page:
-    """Return the page of all figures that `sources` give, and of what the system says of the process."""
+    """Return the page with the samples of all `sources` and the process metrics."""
     registry = CollectorRegistry()
     registry.register(_Collector(sources))
     ProcessCollector(registry=registry)
 
     def page(request: Request) -> Answer:
-        """Return the figures in the format that the caller asks for."""
+        """Return the metrics in the format that the caller asks for."""
         if "application/openmetrics-text" in request.accept:
             return Answer(200, generate_open_metrics(registry), OPEN_METRICS)  # type: ignore[no-untyped-call]
         return Answer(200, generate_latest(registry), TEXT)
@@ -44,7 +44,7 @@ def metrics_page(sources: Sequence[Source]) -> Page:
 
 
 class _Collector(Collector):
-    """Gives Prometheus the figures in the order of METRICS. Nothing is kept between two requests."""
+    """A Prometheus collector that yields metrics in the order of METRICS, without caching."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._sources = sources
@@ -53,29 +53,29 @@ class _Collector(Collector):
         """Ask all sources, and yield a family for each metric that they know."""
         found: dict[str, list[MetricSample]] = {}
         for source in self._sources:
-            for figure in source():
-                found.setdefault(figure.name, []).append(figure)
+            for sample in source():
+                found.setdefault(sample.name, []).append(sample)
         for metric in METRICS:
-            figures = found.pop(metric.name, None)
-            if figures:
-                yield _family(metric, figures)
-        assert not found, f"figures of no metric: {', '.join(found)}"
+            samples = found.pop(metric.name, None)
+            if samples:
+                yield _family(metric, samples)
+        assert not found, f"samples of unknown metrics: {', '.join(found)}"
 
 
-def _family(metric: Metric, figures: Iterable[MetricSample]) -> Family:
-    """Return the figures of one metric as Prometheus's library takes them."""
+def _family(metric: Metric, samples: Iterable[MetricSample]) -> Family:
+    """Return the samples of one metric as a Prometheus metric family."""
     name, about, labels, unit = metric.name, metric.about, metric.labels, metric.unit
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(name, about, labels=labels, unit=unit)
-        for figure in figures:
-            value = figure.value
+        for sample in samples:
+            value = sample.value
             assert isinstance(value, Histogram), f"{name}: {value!r} is no histogram"
             buckets = [("+Inf" if bound == inf else repr(bound), float(count)) for bound, count in value.cumulative()]
-            histogram.add_metric(figure.labels, buckets, value.total)
+            histogram.add_metric(sample.labels, buckets, value.total)
         return histogram
     make = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
     family = make(name, about, labels=labels, unit=unit)
-    for figure in figures:
-        assert not isinstance(figure.value, Histogram), f"{name}: a histogram is no {metric.kind}"
-        family.add_metric(figure.labels, float(figure.value))
+    for sample in samples:
+        assert not isinstance(sample.value, Histogram), f"{name}: a histogram is no {metric.kind}"
+        family.add_metric(sample.labels, float(sample.value))
     return family

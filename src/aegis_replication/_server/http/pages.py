@@ -11,7 +11,7 @@ from aegis_replication._server.observability.versions import versions
 
 
 class Observed(Protocol):
-    """A node, as far as its pages are concerned. None of the calls changes anything or waits."""
+    """The node interface that pages use. All calls are read-only and non-blocking."""
 
     id: NodeId
 
@@ -20,13 +20,13 @@ class Observed(Protocol):
         """Whether the node was ever started."""
 
     def liveness(self) -> Mapping[str, str]:
-        """Return by check what is wrong with the process, so that it should be started anew; "" for what isn't."""
+        """Return the failure of each liveness check, or "" if it passes. A failure calls for a restart."""
 
     def readiness(self) -> Mapping[str, str]:
-        """Return by check why clients are better served by another node; "" for what is well."""
+        """Return the failure of each readiness check, or "" if it passes."""
 
     def status(self) -> dict[str, Any]:
-        """Return what operators see of the node. To be called only after its start."""
+        """Return the node's status. The node must have started."""
 
     def shard_overview(self) -> ShardOverview | None:
         """Return the cluster's shards and moves; None unless the node leads a catalog."""
@@ -55,14 +55,14 @@ def waiting_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
 
 
 def _status(node: Observed) -> Answer:
-    """Return what operators see of the node, or 503 before its start."""
+    """Return the node's status, or 503 before the node has started."""
     if not node.has_started:
         return error(503, f"{node.id} has not started yet: ask again in a moment")
     return as_json(own_summary(node.status(), node.shard_overview()))
 
 
 def _verdict(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> Answer:
-    """Return 200 if all checks are well, else 503 with the reasons."""
+    """Return 200 if all checks pass, else 503 with the reasons."""
     reasons = {name: why for name, why in checks.items() if why}
     status = 503 if reasons else 200
     if "verbose" in [each.partition("=")[0] for each in request.query.split("&")]:

@@ -31,13 +31,13 @@ _PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't
 
 
 class PageGuard(Protocol):
-    """A node's guard, as far as its pages are concerned."""
+    """The access control interface that pages use."""
 
     def identify(self, origin: Origin, digest: bytes) -> Rights | None:
-        """Return the rights of a caller whose token has `digest`; None for a stranger."""
+        """Return the rights of a caller whose token has `digest`; None for an unauthenticated caller."""
 
     def note_stranger(self, origin: Origin, digest: bytes) -> float:
-        """Count and log the request of a stranger, and return the seconds until it is refused."""
+        """Count and log an unauthenticated request, and return the delay of its refusal in seconds."""
 
 
 class HttpPort:
@@ -62,7 +62,7 @@ class HttpPort:
         self._setting = setting
         self.credentials = credentials
         self.guard: Callable[[], PageGuard | None] = lambda: None  # None until there is a node to tell about
-        self.address = listen  # where it really listens, once started
+        self.address = listen  # the bound address, once started
         self.connections: set[HttpConnection] = set()
         self.requests: Counter[tuple[str, int]] = Counter()  # by path ("other" if there is no such page) and status
         self.refused: Counter[str] = Counter()  # by reason: refused, garbage, late, stalled, surplus
@@ -150,7 +150,8 @@ class HttpPort:
     def _answer(self, request: Request) -> tuple[Answer, float]:
         """Return as much of the answer as the caller may see, and for how many seconds it has to wait.
 
-        A stranger's probe gets the status alone. That shows whether a token is valid, so a wrong one is a failure.
+        An unauthenticated probe gets the status alone. That shows whether a token is valid, so a wrong one is a
+        failure.
         """
         guard, origin = self.guard(), Origin(request.address, request.certified, request.subject_error)
         is_probe, delay_seconds = request.path in _PROBES, 0.0

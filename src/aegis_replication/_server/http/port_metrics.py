@@ -1,4 +1,4 @@
-"""Metrics of a node's ports: what its transports and the port for HTTP count anyway."""
+"""Metrics from the counters of a node's transports and HTTP port."""
 
 from collections.abc import Iterable, Iterator
 
@@ -12,7 +12,7 @@ from aegis_replication.transport.tls_layer import is_encrypted
 
 
 def peer_metrics(peers: TcpPeerTransport) -> Iterator[MetricSample]:
-    """Yield figures of packets to the other nodes, and of their connections that were refused or ended."""
+    """Yield metrics of packets to the other nodes, and of their connections that were refused or ended."""
     seen = peers.statistics()
     for peer, queued_bytes in seen.queued_bytes.items():
         yield MetricSample("aegis_peer_queued_bytes", queued_bytes, (peer,))
@@ -29,7 +29,7 @@ def peer_metrics(peers: TcpPeerTransport) -> Iterator[MetricSample]:
 
 
 def client_metrics(port: TcpClientPort) -> Iterator[MetricSample]:
-    """Yield figures of clients' connections."""
+    """Yield metrics of clients' connections."""
     seen = port.statistics()
     yield MetricSample("aegis_door_connections", seen.connections, ("clients",))
     for reason in ("refused", "surplus", "garbage", "late", "stalled"):
@@ -39,7 +39,7 @@ def client_metrics(port: TcpClientPort) -> Iterator[MetricSample]:
 
 
 def http_metrics(port: HttpPort) -> Iterator[MetricSample]:
-    """Yield figures of HTTP connections and requests."""
+    """Yield metrics of HTTP connections and requests."""
     yield MetricSample("aegis_door_connections", len(port.connections), ("http",))
     yield MetricSample("aegis_door_requests_total", port.requests.total(), ("http",))
     for reason in ("refused", "surplus", "garbage", "late", "stalled"):
@@ -49,14 +49,14 @@ def http_metrics(port: HttpPort) -> Iterator[MetricSample]:
 
 
 def tls_metrics(credentials: Credentials) -> Iterator[MetricSample]:
-    """Yield figures of the certificates that a new connection would get."""
+    """Yield metrics of the certificates that a new connection would get."""
     for certificate, expiry in credentials.current().expiries.items():
         yield MetricSample("aegis_tls_expiry_timestamp_seconds", expiry, (certificate,))
     yield MetricSample("aegis_tls_reload_failed", int(bool(credentials.failure)))
 
 
 def _count_plain(connections: Iterable[WatchedProtocol], door: str) -> MetricSample:
-    """Return the figure of the connections that a node would refuse if it required TLS."""
+    """Return a sample that counts the connections that a node would refuse if it required TLS."""
     return MetricSample(
         "aegis_tls_plain_connections", sum(not is_encrypted(each.transport) for each in connections), (door,)
     )

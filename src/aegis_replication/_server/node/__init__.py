@@ -1,4 +1,4 @@
-"""One node at work: the host that brings the engine together with a disk, a network and a clock."""
+"""The running node, which connects the engine to a disk, a network and a clock."""
 
 from aegis_replication._base.ids import DATA_GROUP as DATA_GROUP
 from aegis_replication._server.node.node import Node as Node

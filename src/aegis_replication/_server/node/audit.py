@@ -1,4 +1,4 @@
-"""The audit log: a line when a node takes an admin's order, and one with the outcome."""
+"""The audit log: one line when a node accepts an admin request, and one with the outcome."""
 
 import logging
 from collections.abc import Sequence
@@ -18,28 +18,28 @@ log = logging.getLogger("aegis.audit")
 
 AUDITED_KINDS: Final = frozenset(kind.number for kind in wire.REQUESTS.values() if kind.audited)
 
-_CHARACTERS_MAX: Final = 4500  # of an order; the longest prefix fits, escaped
+_CHARACTERS_MAX: Final = 4500  # of a request; the longest prefix fits, escaped
 _OUTCOMES: Final = {wire.OK: "done", wire.UNKNOWN: "unknown"}
 
 
 class Audit:
-    """Logs the orders that one node takes, with the name of the user who gave them."""
+    """Logs the admin requests that a node accepts, with the requesting user."""
 
     __slots__ = ("_node", "unanswered")
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
-        # The user, address and text of each order. Bounded like the requests that wait in the engine.
+        # The user, address and text of each admin request. Bounded like the requests that wait in the engine.
         self.unanswered: dict[Caller, tuple[str, str, str]] = {}
 
     def on_request(self, connection: int, request: wire.Request, user: str, address: str) -> None:
-        """Log a request if it is an order. The line comes first, so that a crash leaves no change without one."""
+        """Log an admin request before it runs, so that a crash leaves no change unlogged."""
         if order := _describe(request.kind, request.body)[:_CHARACTERS_MAX]:
             self.unanswered[connection, request.number] = user, address, order
             self._log("asked", user, address, order)
 
     def on_replies(self, replies: Sequence[Reply]) -> None:
-        """Log the outcomes of the orders that `replies` answer."""
+        """Log the outcomes of the admin requests that `replies` answer."""
         for connection, packet in replies:
             _, _, number, status = wire.REPLY_HEAD.unpack_from(packet)
             if asked := self.unanswered.pop((connection, number), None):

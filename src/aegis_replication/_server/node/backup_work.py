@@ -1,6 +1,6 @@
-"""How a node gives snapshots to clients that make backups.
+"""Serving snapshots to backup clients.
 
-They get one chunk for each request, from a file that is kept until they are done.
+A client gets one chunk per request. The file is retained until the client is done.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ class BackupWork:
         """Return the reply packet to a request for a chunk of a snapshot.
 
         Its result is [size of the file, the bytes from the requested offset on, cluster, node]. The size is 0 if this
-        node doesn't have the snapshot, or if that ends behind entry `index_max`.
+        node doesn't have the snapshot, or if that ends after entry `index_max`.
         """
         try:
             snapshot, offset = wire.decode_backup_read(body)
@@ -83,7 +83,7 @@ class BackupWork:
             self._timer = self._loop.call_later(IDLE_SECONDS / 2, self._release_idle)
 
     def _release(self, key: tuple[GroupId, EntryId]) -> None:
-        """Keep a snapshot no longer: its file goes as soon as a newer one has replaced it."""
+        """Release a snapshot, so that its file is deleted once a newer one replaces it."""
         self._held.pop(key).file.close()
 
     def stop(self) -> None:

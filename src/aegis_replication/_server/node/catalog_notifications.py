@@ -1,4 +1,4 @@
-"""What the catalog means for this node: settings of its own that don't count, and the end of its decommissioning."""
+"""Log messages about the catalog: local settings that it overrides, and completed decommissioning."""
 
 import logging
 from typing import Final
@@ -17,7 +17,7 @@ STAYS_UNSHARDED: Final = (
 
 
 class CatalogNotifications:
-    """Logs each piece of news once. The node calls `check` after each turn."""
+    """Logs each notification once. The node calls `check` after each turn."""
 
     __slots__ = ("_engine", "_has_compared", "_settings", "_was_decommissioned")
 
@@ -38,7 +38,7 @@ class CatalogNotifications:
 
 
 def is_decommissioned(engine: ShardedEngine) -> bool:
-    """Return whether the node was to leave, has handed over all its replicas, and is no member any more."""
+    """Return whether the node was asked to leave, has transferred all its replicas, and is no longer a member."""
     row = engine.catalog.nodes.get(engine.node)
     if row is None or row.wanted != "leaving":
         return False

@@ -1,4 +1,4 @@
-"""How a node tells apart the connections of its ports for clients, which each number their own.
+"""Node-wide connection ids for several client ports, each of which numbers its own connections.
 
 To the node, connection `c` of the port at `position` has the number `c * count + position`, where `count` is how many
 ports there are. So `number % count` is the port's position, and `number // count` its connection.
@@ -13,17 +13,17 @@ from aegis_replication.transport.base import ClientPort, Origin
 
 
 class RequestHandler(Protocol):
-    """A node, as far as its ports for clients are concerned."""
+    """The node interface that client ports use."""
 
     def on_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> None:
-        """Take the requests that one read has brought from a client."""
+        """Take the requests of one read from a client."""
 
     def on_client_gone(self, connection: ConnectionNumber) -> None:
         """Forget a client's connection."""
 
 
 class PortHandler:
-    """Passes on what one port has to say, with the node's numbers for its connections."""
+    """Forwards one port's events to the node, with node-wide connection ids."""
 
     __slots__ = ("_count", "_node", "_position")
 
@@ -31,7 +31,7 @@ class PortHandler:
         self._node, self._position, self._count = node, position, count
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
-        """Hand the requests that one read has brought to the node."""
+        """Hand the requests of one read to the node."""
         self._node.on_requests(connection * self._count + self._position, requests)
 
     def on_client_gone(self, connection: int) -> None:

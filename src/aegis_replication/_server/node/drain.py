@@ -1,4 +1,4 @@
-"""How a node hands over the groups that it leads before it stops."""
+"""Leadership transfer of all groups before a node stops."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -8,7 +8,7 @@ from aegis_replication._core.replica.replica import Replica
 
 
 class Drain:
-    """Asks the engine to hand over all groups that the node leads, and waits until no hand-over is under way."""
+    """Asks the engine to transfer all of the node's leaderships, and waits for the transfers to end."""
 
     def __init__(self, replicas: Callable[[], Iterable[Replica]], queue_event: Callable[[Event], None]) -> None:
         self._replicas, self._queue_event = replicas, queue_event
@@ -21,7 +21,7 @@ class Drain:
         return any(replica.raft.is_leader for replica in self._replicas())
 
     async def run(self, timeout_seconds: float) -> bool:
-        """Hand over all groups. Returns whether the node leads none, after `timeout_seconds` at the latest."""
+        """Transfer all leaderships, waiting at most `timeout_seconds`. Return whether the node leads no group."""
         self.has_begun = True
         self._queue_event(LeavingSoon())  # also if it leads nothing: no shard is handed to it from now on
         if not self.is_leading:
@@ -35,7 +35,7 @@ class Drain:
         return not self.is_leading
 
     def end_if_transferred(self) -> None:
-        """End the waiting in `run` if no hand-over is under way any more. The node calls it after each turn."""
+        """Wake `run` if no leadership transfer is in progress. The node calls this after each turn."""
         if self._ended is None or self._ended.done():
             return
         if not any(replica.raft.leadership_transfer is not None for replica in self._replicas()):

@@ -1,4 +1,4 @@
-"""The streams by which a program follows what changes on a node.
+"""Event streams, through which a program observes a node.
 
 Each stream has its own buffer, and the node never waits for a reader.
 """
@@ -45,7 +45,7 @@ class EventStream:
         self._waiter: asyncio.Future[None] | None = None  # set while a task waits for the next event
 
     def push(self, events: Iterable[NodeEvent]) -> None:
-        """Add events and wake the reader. If there is no room, the oldest events are dropped."""
+        """Add events and wake the reader. If the buffer is full, the oldest events are dropped."""
         with self._condition:
             if self._is_closed:
                 return
@@ -65,7 +65,7 @@ class EventStream:
             self._wake_reader()
 
     def _wake_reader(self) -> None:
-        """Let the thread or the task that waits for the next event go on. The caller holds the condition."""
+        """Let the thread or the task that waits for the next event continue. The caller holds the condition."""
         self._condition.notify_all()
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
@@ -146,7 +146,7 @@ def _end_wait(waiter: "asyncio.Future[None]") -> None:
 
 
 class EventStreams:
-    """The streams of one node, and what their readers were last told about who leads each group."""
+    """The event streams of one node, and the last reported leader of each group."""
 
     def __init__(self) -> None:
         self._streams: WeakSet[EventStream] = WeakSet()

@@ -1,4 +1,4 @@
-"""Failed authentications and denied requests of one node: counted, logged, and answered ever more slowly."""
+"""Counting, logging and backoff for failed authentications and denied requests."""
 
 import logging
 from collections import Counter
@@ -9,7 +9,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication.transport.reporting import Reporter
 
 DELAY_FIRST_SECONDS: Final = 0.025
-DELAY_MAX_SECONDS: Final = 0.4  # clients take a node that needs half a second for silent, and would miss the reason
+DELAY_MAX_SECONDS: Final = 0.4  # after half a second, clients consider a node unresponsive and would miss the reason
 FORGIVEN_SECONDS: Final = 60.0  # without a failure, after which an address begins with the first delay again
 ADDRESSES_MAX: Final = 4096
 

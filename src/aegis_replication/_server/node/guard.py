@@ -1,4 +1,4 @@
-"""The guard of a node: it finds out which user is behind a connection, and lets pass only what that user may do."""
+"""Access control on a node: authentication of connections and authorisation of requests."""
 
 import asyncio
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ WRONG_TOKENS_MAX: Final = 3
 NOT_ADMITTED: Final = (
     "not admitted: show the token (AEGIS_TOKEN, --token-file, token=) or the certificate of one of this cluster's users"
 )
-"""The refusal of a stranger. It does not reveal which users or tokens exist."""
+"""The refusal of an unauthenticated caller. It does not reveal which users or tokens exist."""
 
 # No user can have these names.
 _ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
@@ -34,7 +34,7 @@ _PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
 _RESCUER: Final = Rights("(rescue)", [CLUSTER_ADMIN])
 
 
-class _Caller:
+class _ClientState:
     """The caller behind one connection."""
 
     __slots__ = ("delayed", "digest", "origin", "rights", "wrong_tokens")
@@ -42,7 +42,7 @@ class _Caller:
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
         self.digest = b""  # of the token that it has shown last
-        self.rights: Rights | None = None  # None: a stranger
+        self.rights: Rights | None = None  # None: unauthenticated
         self.wrong_tokens = 0
         self.delayed: list[Reply] = []  # refusals that wait. They count as requests in flight, which ports limit
 
@@ -65,7 +65,7 @@ class Guard:
         self._configuration = Configuration()
         self.users: dict[str, Rights] = {}
         self._by_digest: dict[bytes, Rights] = {}
-        self._visitors: dict[ConnectionNumber, _Caller] = {}
+        self._clients: dict[ConnectionNumber, _ClientState] = {}
         self.follow_rules()
 
     def follow_rules(self) -> bool:
@@ -80,12 +80,12 @@ class Guard:
         self.users = {name: Rights(name, account.roles) for name, account in accounts.items()}
         self._by_digest = {digest: self.users[name] for name, each in accounts.items() for digest in each.digests}
         self._by_digest |= self._rescue
-        for visitor in self._visitors.values():
-            visitor.rights = self.identify(visitor.origin, visitor.digest)
+        for client in self._clients.values():
+            client.rights = self.identify(client.origin, client.digest)
         return now.access != before.access or bool(before.members - now.members)
 
     def identify(self, origin: Origin, digest: bytes) -> Rights | None:
-        """Return the rights of a caller; None for a stranger. A token goes before a certificate."""
+        """Return a caller's rights, or None if it is unauthenticated. A token overrides a certificate."""
         if not self.users:
             return _ANYBODY
         if digest:
@@ -99,29 +99,29 @@ class Guard:
         return self.users.get(origin.certified.name)
 
     def admit(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> list[wire.Request]:
-        """Return the requests that may be carried out, and answer the others."""
-        visitor = self._visitors.get(connection) or self._meet(connection)
+        """Return the requests that may be executed, and answer the others."""
+        client = self._clients.get(connection) or self._new_client(connection)
         check, admitted = self._permissions.check, []
         for request in requests:
             kind, _, number, body = request
             if kind == wire.LOGIN:
-                self._log_in(visitor, body)
-            rights, caller = visitor.rights, (connection, number)
+                self._log_in(client, body)
+            rights, caller = client.rights, (connection, number)
             if rights is None:
-                seconds = self.note_stranger(visitor.origin, visitor.digest)
-                why = f"{NOT_ADMITTED}; {visitor.origin.subject_error}".removesuffix("; ")
-                self._delay(visitor, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
+                seconds = self.note_stranger(client.origin, client.digest)
+                why = f"{NOT_ADMITTED}; {client.origin.subject_error}".removesuffix("; ")
+                self._delay(client, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
             elif kind == wire.LOGIN:
                 reply_all(self._client_ports, [reply_with(caller, wire.OK, rights.user)])
             elif (objection := check(rights, kind, body)) is None:
                 admitted.append(request)
                 if kind in AUDITED_KINDS:
-                    self.audit.on_request(connection, request, rights.user, visitor.origin.address)
+                    self.audit.on_request(connection, request, rights.user, client.origin.address)
             elif objection.is_failure:
                 label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
                 why = f"user {rights.user} lacks a role for {label}"
-                seconds = self.failures.note("denied", visitor.origin.address, why)
-                self._delay(visitor, reply_with(caller, objection.status, objection.detail), seconds)
+                seconds = self.failures.note("denied", client.origin.address, why)
+                self._delay(client, reply_with(caller, objection.status, objection.detail), seconds)
             else:
                 reply_all(self._client_ports, [reply_with(caller, objection.status, objection.detail)])
         return admitted
@@ -138,24 +138,24 @@ class Guard:
 
     def forget(self, connection: ConnectionNumber) -> None:
         """Forget a connection that has ended."""
-        if visitor := self._visitors.pop(connection, None):
-            visitor.delayed.clear()
+        if client := self._clients.pop(connection, None):
+            client.delayed.clear()
 
-    def _meet(self, connection: ConnectionNumber) -> _Caller:
-        """Return the visitor behind a new connection."""
-        visitor = self._visitors[connection] = _Caller(origin_of(self._client_ports, connection))
-        visitor.rights = self.identify(visitor.origin, b"")
-        return visitor
+    def _new_client(self, connection: ConnectionNumber) -> _ClientState:
+        """Return the caller of a new connection."""
+        client = self._clients[connection] = _ClientState(origin_of(self._client_ports, connection))
+        client.rights = self.identify(client.origin, b"")
+        return client
 
-    def _log_in(self, visitor: _Caller, token: bytes) -> None:
-        """Judge a visitor by `token` from now on; without one, by its connection."""
-        if visitor.wrong_tokens < WRONG_TOKENS_MAX:
-            visitor.digest = token and digest_of(token)
-            visitor.rights = self.identify(visitor.origin, visitor.digest)
-            visitor.wrong_tokens += visitor.rights is None
+    def _log_in(self, client: _ClientState, token: bytes) -> None:
+        """Authenticate a caller by `token` from now on, or by its connection if there is no token."""
+        if client.wrong_tokens < WRONG_TOKENS_MAX:
+            client.digest = token and digest_of(token)
+            client.rights = self.identify(client.origin, client.digest)
+            client.wrong_tokens += client.rights is None
 
     def note_stranger(self, origin: Origin, digest: bytes) -> float:
-        """Count and log the request of a stranger, and return the seconds until it is refused."""
+        """Count and log an unauthenticated request, and return the delay of its refusal in seconds."""
         if digest:
             why = "its token is unknown or revoked"
         elif origin.certified is not None:
@@ -164,13 +164,13 @@ class Guard:
             why = origin.subject_error or "it shows neither token nor certificate"
         return self.failures.note("unauthenticated", origin.address, why)
 
-    def _delay(self, visitor: _Caller, refusal: Reply, seconds: float) -> None:
+    def _delay(self, client: _ClientState, refusal: Reply, seconds: float) -> None:
         """Send a refusal after `seconds`, or together with those that wait already."""
-        if not visitor.delayed:
-            self._loop.call_later(seconds, self._send_delayed, visitor)
-        visitor.delayed.append(refusal)
+        if not client.delayed:
+            self._loop.call_later(seconds, self._send_delayed, client)
+        client.delayed.append(refusal)
 
-    def _send_delayed(self, visitor: _Caller) -> None:
+    def _send_delayed(self, client: _ClientState) -> None:
         """Send the refusals that have waited."""
-        refusals, visitor.delayed = visitor.delayed, []
+        refusals, client.delayed = client.delayed, []
         reply_all(self._client_ports, refusals)

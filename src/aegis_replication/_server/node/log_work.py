@@ -1,7 +1,8 @@
-"""How a node writes and flushes its log without holding up the event loop.
+"""Writing and flushing a node's log without blocking the event loop.
 
-While the disk is quick, a write is flushed inline, within `LogWork.write`. Otherwise it is flushed aside, by a helper
-process, and its end is reported later. Once the log is quiet, a mark record shows that the last batch was flushed.
+While the disk is quick, a write is flushed inline, within `LogWork.write`. Otherwise it is flushed in the background,
+by a helper process, and its end is reported later. Once the log is quiet, a mark record shows that the last batch was
+flushed.
 """
 
 import asyncio
@@ -27,8 +28,8 @@ class LogWork:
 
     * `on_flushed(writes)` is called for writes that were still to be flushed when `write` returned, in their order.
     * `on_failed(error)` is called once if the disk fails. Nothing is written after that.
-    * `on_room(event)` is called when the disk becomes full, and when it has room again. Writes that found no room wait
-      here and are written then.
+    * `on_capacity(event)` is called when the disk becomes full, and when it has space again. Writes that found no space
+      wait here and are written then.
     """
 
     def __init__(
@@ -45,14 +46,14 @@ class LogWork:
         self._storage, self._loop = storage, loop
         self._flusher = Flusher(storage, loop, stall_ms=stall_ms)
         self._quiet_seconds = quiet_ms / 1000.0
-        self._on_flushed, self._on_failed, self._on_room = on_flushed, on_failed, on_capacity
+        self._on_flushed, self._on_failed, self._on_capacity = on_flushed, on_failed, on_capacity
         self._backlog = Backlog(storage, self._write)
         self._last_write_at = now_seconds()
         # Whether the last record is a mark. A recovered log may end without one.
         self._is_marked = False
         self._is_maintenance_scheduled = False
         self._is_open = True
-        # What is being flushed aside; None while no such flush is under way. It may be empty: a mark alone.
+        # The writes in the running background flush, or None if there is none. Empty if it covers only a mark.
         self._flushing: Sequence[LogWrite] | None = None
         # What was written since that flush began. The next one covers it.
         self._unflushed: list[LogWrite] = []
@@ -67,8 +68,8 @@ class LogWork:
             self._report_free_space()
 
     def _write(self, writes: Sequence[LogWrite]) -> bool:
-        """Write to the storage, for the backlog: at once, or when there is room. Returns whether all is flushed."""
-        self._last_write_at = now_seconds()  # not the time of `write`: the writes may have waited for room since
+        """Write to the storage on behalf of the backlog. Return whether everything is flushed."""
+        self._last_write_at = now_seconds()  # not the time of `write`: the writes may have waited for space since
         if self._flusher.is_inline and self._flushing is None:
             self._storage.write(writes, durable=True)
             self._flusher.count_inline_flush((now_seconds() - self._last_write_at) * 1000.0)
@@ -80,7 +81,7 @@ class LogWork:
         return False
 
     def _report_free_space(self) -> None:
-        """Report, to the log and to `on_capacity`, if the room on a full disk has changed since the last report."""
+        """If the free space on a full disk has changed, log it and call `on_capacity`."""
         was_full = self._backlog.is_full
         news = self._backlog.space_change()
         if news is None:
@@ -94,16 +95,16 @@ class LogWork:
                 why_full,
             )
         elif not why_full:
-            log.info("node=%s: the disk has room again: writes go on", self._storage.identity.node)
-        self._on_room(DiskSpaceChanged(room_bytes, why_full))
+            log.info("node=%s: the disk has free space again: writes resume", self._storage.identity.node)
+        self._on_capacity(DiskSpaceChanged(room_bytes, why_full))
 
     def _flush_in_background(self) -> None:
-        """Begin to flush all that was written so far, beside the event loop."""
+        """Start a background flush of everything written so far."""
         self._flushing, self._unflushed = self._unflushed, []
         self._flusher.start(self._on_flush_ended)
 
     def _on_flush_ended(self, error: DiskFailed | None) -> None:
-        """Report what a flush aside has made durable, after beginning the next one if more was written meanwhile."""
+        """Start the next background flush if one is needed, then report the writes that are now durable."""
         if not self._is_open:
             return
         if error is not None:
@@ -122,7 +123,7 @@ class LogWork:
     def mark_due(self) -> float:
         """When `mark_when_quiet` will have a mark to write, in seconds on the node's clock; infinity if it has none.
 
-        While a flush is under way aside, no mark is due, however long that takes. A timer would fire again and again
+        While a background flush is running, no mark is due, however long that takes. A timer would fire again and again
         for nothing.
         """
         is_busy = self._flushing is not None or self._backlog
@@ -130,7 +131,7 @@ class LogWork:
 
     @property
     def flush_seconds(self) -> float:
-        """For how long the flush that is under way aside has taken so far; 0 if there is none."""
+        """The elapsed time of the running background flush, or 0 if there is none."""
         return self._flusher.waiting_seconds
 
     def mark_when_quiet(self) -> None:
@@ -140,11 +141,11 @@ class LogWork:
         """
         if self._flushing is None and now_seconds() >= self.mark_due:
             self._is_marked = True
-            if not self._backlog.mark(durable=self._flusher.is_inline):  # no room: a mark follows the next write
+            if not self._backlog.mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
                 self._schedule_maintenance()
                 self._report_free_space()
             elif not self._flusher.is_inline:
-                self._flush_in_background()  # a slow disk must not hold up the event loop for a mark either
+                self._flush_in_background()  # a slow disk must not block the event loop for a mark either
 
     def _schedule_maintenance(self) -> None:
         """Have `_maintain` run in the next iteration of the event loop, unless it is scheduled already."""
@@ -153,7 +154,7 @@ class LogWork:
             self._loop.call_soon(self._maintain)
 
     def _maintain(self) -> None:
-        """Take one step of the storage's maintenance, and write what waits for room. Schedules the next step."""
+        """Take one step of the storage's maintenance, and write what waits for space. Schedules the next step."""
         self._is_maintenance_scheduled = False
         if not self._is_open:
             return
@@ -173,6 +174,6 @@ class LogWork:
             self._loop.call_later(pause, self._maintain)
 
     def close(self) -> None:
-        """End the flush helper. The end of a flush that is under way isn't reported."""
+        """End the flush helper. The end of a flush that is in progress isn't reported."""
         self._is_open = False
         self._flusher.close()

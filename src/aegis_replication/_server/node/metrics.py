@@ -1,4 +1,4 @@
-"""The current values of a node's metrics, read where they are counted whenever somebody asks."""
+"""A node's metric samples, read from their counters on demand."""
 
 import platform
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
 
 
 def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
-    """Yield what the catalog's leader knows of all shards and their moves."""
+    """Yield the catalog leader's metrics of shards and moves."""
     moving, factor = {move.shard for move in overview.moving}, overview.sharding.replication_factor
     for shard in overview.shards:
         labels = (str(shard.id),)
@@ -63,7 +63,7 @@ def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
 
 
 def _disk_metrics(node: Node) -> Iterator[MetricSample]:
-    """Yield the figures of a node's disk and log files."""
+    """Yield the metrics of a node's disk and log files."""
     disk = node.storage.stats()
     yield MetricSample("aegis_wal_fsync_duration_seconds", node.storage.flushes.durations)
     yield MetricSample("aegis_wal_segments", disk.segments)
@@ -77,7 +77,7 @@ def _disk_metrics(node: Node) -> Iterator[MetricSample]:
 
 
 def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[MetricSample]:
-    """Yield the figures of one replica."""
+    """Yield the metrics of one replica."""
     raft, log, proposals = replica.raft, replica.raft.log, replica.proposals
     yield MetricSample("aegis_raft_term", raft.term, labels)
     yield MetricSample("aegis_raft_is_leader", raft.is_leader, labels)
@@ -104,7 +104,7 @@ def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[Metr
 
 
 def _transaction_metrics(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[MetricSample]:
-    """Yield the figures of transactions in one replica of a shard."""
+    """Yield the metrics of transactions in one replica of a shard."""
     yield MetricSample("aegis_shard_tx_commits_total", waits.votes["committed"], labels)
     for reason in ("changed", "locked", "abandoned"):
         yield MetricSample("aegis_shard_tx_conflicts_total", waits.votes[reason], (*labels, reason))
@@ -115,7 +115,7 @@ def _transaction_metrics(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[
 
 
 def _follower_metrics(replica: Replica) -> Iterator[MetricSample]:
-    """Yield what a leader measures of each other member; nothing on a replica that doesn't lead."""
+    """Yield a leader's metrics of each other member. Other replicas yield nothing."""
     role = replica.raft.current_role
     if not isinstance(role, Leader):
         return

@@ -1,4 +1,4 @@
-"""A running node: `Node` starts and stops it, and gathers what comes from peers, clients and the disk for its turns."""
+"""The `Node` class: its lifecycle, and the turns that handle events from peers, clients and the disk."""
 
 import asyncio
 import logging
@@ -59,11 +59,11 @@ log = logging.getLogger("aegis.node")
 _LONG_TURN_MS: Final = 2.0
 _CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
-_WARNING_SECONDS: Final = 60.0  # at least, between two warnings of an event loop that stood still
+_WARNING_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
 EXPECTED_FAILURES: Final = (DiskFailed, IncompatibleVersion, MemoryError)
-"""Errors that end a node and are no bug in it. Their message says all, so the log shows no traceback."""
+"""Fatal errors that are not bugs. They are logged without a traceback."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -115,14 +115,14 @@ class Node:
         self._stopping: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
         self._readiness = Readiness()
-        self._catalog_news: CatalogNotifications | None = None  # on a node of a sharded cluster
+        self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
         self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
-        self._next_warning_at = 0.0  # when the log may warn again that the event loop stood still
+        self._next_warning_at = 0.0  # when the log may warn again that the event loop stalled
         self.turns = 0
         self.slow_turns = 0  # turns that began later than half a heartbeat interval after they were due
         self.protocol_errors = 0  # packets from peers that couldn't be decoded
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def start(self) -> None:
         """Recover from the disk, listen and take part. Returns when the machines have loaded their states.
@@ -153,7 +153,7 @@ class Node:
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
         load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
-            self._catalog_news = CatalogNotifications(self.engine, self.options.shards)
+            self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
         elif self.options.shards.given:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
         self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
@@ -216,7 +216,7 @@ class Node:
             await asyncio.shield(self._stopping)
 
     async def _stop(self) -> None:
-        """Close everything, in an order in which nothing uses what is closed already."""
+        """Close all components, each before those that it depends on."""
         self._timer.cancel()
         for client_port in self.client_ports:
             await client_port.stop()
@@ -229,7 +229,7 @@ class Node:
         self.news.streams.close()
 
     async def drain(self, *, timeout: float | None = None) -> bool:
-        """Hand the leadership of all groups to other nodes, before a stop. Returns whether this node leads none now.
+        """Transfer all leaderships to other nodes before a stop. Return whether this node now leads no group.
 
         Waits for `timeout` seconds at most; the default is three maximum election timeouts. If nobody has taken over by
         then, the others elect a leader once this node is gone.
@@ -241,7 +241,7 @@ class Node:
         longest = 3.0 * self.options.config.election_timeout_max_ms / 1000.0
         is_done = await self._drain.run(longest if timeout is None else timeout)
         if self.has_successors:
-            outcome = "drained: it leads nothing any more" if is_done else "nobody took over what it leads"
+            outcome = "drained: it leads nothing any more" if is_done else "leadership transfer did not complete"
             log.info("node=%s: %s", self.id, outcome)
         self.news.streams.tell([Drained(is_done)])
         return is_done
@@ -307,7 +307,7 @@ class Node:
         self._schedule_turn()
 
     def judge_peer(self, hello: wire.Hello) -> str:
-        """Return why the sender of `hello` gets no connection, or "". The answer is kept for operators."""
+        """Return why the sender of `hello` is refused, or "". The answer is kept for operators."""
         refusal = self.engine.peer_refusal(hello.node, wire.read_peer_info(hello))
         self.engine.note_refusal(hello.node, refusal)
         return refusal.reason if refusal else ""
@@ -405,7 +405,7 @@ class Node:
             self._fail(error)
 
     def _take_turn(self) -> None:
-        """Handle what has come, and carry out what follows: time, disk and peers first, then clients for a while."""
+        """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
         turn = self._turn
         self.turns += 1
         started_ms = now_ms()
@@ -419,8 +419,8 @@ class Node:
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
         self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
         self._drain.end_if_transferred()
-        if self._catalog_news is not None:
-            self._catalog_news.check()
+        if self._catalog_notifications is not None:
+            self._catalog_notifications.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
@@ -432,7 +432,7 @@ class Node:
             self._turn.send_back("the access rules have changed: ask again")
 
     def _on_timer(self, late_ms: float) -> None:
-        """Take the turn that time asks for, and write a mark to the log if that is due."""
+        """Run the turn that is due, and write a mark to the log if one is due."""
         if not self._may_take_turn:
             return
         self.news.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
@@ -450,21 +450,21 @@ class Node:
             self._run_turn()
 
     def _warn_of_election(self, late_ms: float) -> None:
-        """Warn that the event loop stood still for so long that the other voters may elect a new leader."""
+        """Warn that the event loop stalled for so long that the other voters may elect a new leader."""
         config, now = self.options.config, now_seconds()
-        patience_ms = config.election_timeout_min_ms - config.heartbeat_interval_ms
+        timeout_ms = config.election_timeout_min_ms - config.heartbeat_interval_ms
         has_others = any(len(replica.raft.configuration.voters) > 1 for replica in self.engine.replicas.values())
-        if has_others and late_ms > patience_ms and now >= self._next_warning_at:
+        if has_others and late_ms > timeout_ms and now >= self._next_warning_at:
             self._next_warning_at = now + _WARNING_SECONDS
             log.warning(
-                "node=%s: the event loop stood still for %.0f ms: an election may follow. Run what blocks it in a "
+                "node=%s: the event loop stalled for %.0f ms: an election may follow. Run what blocks it in a "
                 "thread, give the machine more CPU, or raise election_timeout (%d late turns so far)",
                 self.id,
                 late_ms,
                 self.slow_turns,
             )
 
-    # --- what the node shows ---
+    # --- status ---
 
     def replica(self, group: GroupId | None = None) -> Replica:
         """Return this node's replica of `group`; without one, of its home group: the only group, or the catalog."""
@@ -493,7 +493,7 @@ class Node:
 
         Read it with `async for`, or with plain `for` in a thread without an event loop. It ends when the node stops.
         The node never waits for a reader: beyond `buffer` unread events the oldest are dropped, and EventsMissed says
-        how many. Leaders, members and snapshots of single shards are told only with `shards=True`.
+        how many. Leaders, members and snapshots of single shards are reported only with `shards=True`.
         """
         return self.news.streams.subscribe(buffer, shards=shards)
 
@@ -519,7 +519,7 @@ class Node:
         return self._readiness.check_node(self.engine, is_draining=self._drain.has_begun) | self.liveness()
 
     def status(self) -> dict[str, Any]:
-        """Return what operators want to know of a started node, as plain values."""
+        """Return the status of a started node as plain values."""
         return node_status(
             self.options,
             self.engine,

@@ -1,4 +1,4 @@
-"""What a node reports of itself while it runs: a log line for each change of state, events for programs, and counts."""
+"""Notifications of a node's state changes: log lines, events and counters."""
 
 import logging
 from collections import Counter
@@ -36,7 +36,7 @@ class Notifications:
     )
 
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
-        """`joins` says that the node's directory was made for a node that joins a cluster, not for a founder."""
+        """`joins` is true if the node's directory was created to join a cluster, not to bootstrap one."""
         self._node = node
         self._without_members = (
             "waits until a cluster adds it"

@@ -1,6 +1,6 @@
-"""What a node shows of itself: liveness and readiness for supervisors and load balancers, and its status for operators.
+"""A node's liveness and readiness checks, and its status.
 
-All of it is computed when somebody asks, never during a turn.
+They are computed on demand, never during a turn.
 """
 
 import asyncio
@@ -93,7 +93,7 @@ class Readiness:
         return checks
 
     def _counts(self, replica: Replica, engine: ShardedEngine) -> bool:
-        """Whether a shard's replica decides about readiness. One that still arrives, or moves away, doesn't."""
+        """Return whether a shard's replica affects readiness. One that is moving in or out does not."""
         wanted = engine.catalog.placements[replica.group].shard.voters
         if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
             return False
@@ -108,8 +108,8 @@ class Readiness:
             "draining": "is draining: it stops soon" if is_draining else "",
         }
         for replica in replicas:
-            for name, trouble in self.check_replica(replica).items():
-                checks[name] = checks.get(name) or trouble
+            for name, problem in self.check_replica(replica).items():
+                checks[name] = checks.get(name) or problem
         return checks
 
     def check_replica(self, replica: Replica) -> Checks:
@@ -118,8 +118,8 @@ class Readiness:
         if raft.node not in raft.configuration.members:
             return {"member": f"is not a member of group {group}"}
         if raft.leader is None:
-            trouble = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
-            return {"member": "", "leader": trouble}
+            problem = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
+            return {"member": "", "leader": problem}
         return {"member": "", "leader": "", "room": _lack_of_space(replica), "applied": self._lag(replica)}
 
     def _lag(self, replica: Replica) -> str:
@@ -221,7 +221,7 @@ def _replica_status(replica: Replica) -> dict[str, Any]:
         "log_entries_in_memory": len(raft.log),
         "uncommitted_bytes": raft.log.uncommitted_bytes + replica.intake.size_bytes,
         "unapplied_bytes": raft.log.bytes_between(replica.applied, raft.log.committed),
-        "commands_refused": replica.intake.refused,  # for want of room, since this process began
+        "commands_refused": replica.intake.refused,  # for lack of space, since this process began
         **({} if replica.waits is None else {"transactions": lock_status(replica.waits)}),
     }
 
@@ -240,7 +240,7 @@ def lock_status(waits: LockWaits) -> dict[str, Any]:
 
 
 def _membership(node: NodeId, configuration: Configuration) -> str:
-    """Return what `node` is in its group, by the newest configuration that it knows."""
+    """Return the membership of `node` in the newest known configuration of its group."""
     if configuration.is_voter(node):
         return "voter"
     if node in configuration.learners:

@@ -1,4 +1,4 @@
-"""How a node saves, sends and receives snapshots between its turns.
+"""Saving, sending and receiving snapshots between a node's turns.
 
 The node's own state is written piece by piece, and a leader's snapshot comes chunk by chunk. Threads wait for the disk.
 """
@@ -38,7 +38,7 @@ _DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tr
 
 
 class SnapshotWork:
-    """Carries out the engine's requests about snapshots. `answer` is called with the event that answers a request."""
+    """Executes the engine's requests about snapshots. `answer` is called with the event that answers a request."""
 
     def __init__(
         self,
@@ -49,9 +49,9 @@ class SnapshotWork:
         answer: Callable[[Event], None],
         news: Notifications,
     ) -> None:
-        self._node, self._storage, self._loop, self._answer, self._news = node, storage, loop, answer, news
+        self._node, self._storage, self._loop, self._answer, self._notifications = node, storage, loop, answer, news
         self._tasks: dict[asyncio.Task[None], GroupId] = {}
-        # Held while a state is saved. Many at once would hold up the event loop, each with a piece between two turns.
+        # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
         self._saving = asyncio.Lock()
         # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
         # here, a task stores its chunks.
@@ -61,7 +61,7 @@ class SnapshotWork:
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
 
     def begin(self, request: SnapshotRequest) -> None:
-        """Begin to carry out a request. Its answer may come before this returns, or later."""
+        """Begin to execute a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)
 
     def _start(self, group: GroupId, work: Coroutine[Any, Any, None]) -> None:
@@ -115,13 +115,13 @@ class SnapshotWork:
             if self._last_unsaved != (request.group, request.meta.id):  # the catalog is tried again every second
                 self._last_unsaved = (request.group, request.meta.id)
                 log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
-            self._news.snapshot_failures += 1
+            self._notifications.snapshot_failures += 1
             if writer is not None:
                 writer.abort()
             self._answer(SnapshotFailed(request.group))
         else:
-            self._news.snapshot_durations.observe(now_seconds() - began_at)
-            self._news.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
+            self._notifications.snapshot_durations.observe(now_seconds() - began_at)
+            self._notifications.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
             self._answer(SnapshotSaved(request.group, request.meta, size_bytes))
 
     # --- chunks for followers ---
@@ -134,7 +134,7 @@ class SnapshotWork:
         except CorruptRecord as error:
             log.error("group=%d node=%s: %s: another snapshot is taken instead", group, self._node, error.what)
             self._answer(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
-        except StorageError as error:  # no answer: the engine asks again once the transfer has stood still for a while
+        except StorageError as error:  # no answer: the engine asks again once the transfer has stalled for a while
             log.warning("group=%d node=%s: %s: %s waits", group, self._node, error, request.target)
         else:
             self._answer(ChunkRead(group, request.target, meta, offset, total, data))
@@ -160,7 +160,7 @@ class SnapshotWork:
                 try:
                     await self._store_chunk(request)
                 except (StorageError, DiskFull) as error:
-                    # The log isn't affected, so the node goes on. The leader sends the chunk again after a while.
+                    # The log isn't affected, so the node continues. The leader sends the chunk again after a while.
                     self._log_once(group, request, error)
         finally:
             del self._arrived[group]
@@ -181,7 +181,7 @@ class SnapshotWork:
         if complete:
             await self._in_thread(receiver.publish, group)
             await self._in_thread(snapshots.remove, receiver.enter(group))
-            self._news.log_snapshot(
+            self._notifications.log_snapshot(
                 f"has the whole snapshot of {request.source}", group, request.meta, request.total_bytes
             )
         elif receiver.unflushed_bytes(group) >= _UNFLUSHED_BYTES_MAX:
@@ -247,8 +247,8 @@ class SnapshotWork:
 def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the pieces of a snapshot that was whole when it was flushed. Raises DiskFailed if they can't be read back.
 
-    The log begins after that snapshot now, so the node can't go on without it. When it is started again, it finds the
-    damage and gets the state from a leader.
+    The log begins after that snapshot now, so the node can't continue without it. When it is started again, it finds
+    the damage and gets the state from a leader.
     """
     try:
         yield from pieces

@@ -1,4 +1,4 @@
-"""What a node starts from: the options given to it, and what each of its groups finds on the disk."""
+"""Node startup: options, and construction of the engine from recovered data."""
 
 import secrets
 from collections.abc import Iterable, Mapping
@@ -29,16 +29,16 @@ from aegis_replication.storage.base import Identity, Storage
 
 
 class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node is started with, apart from its storage, transports and machines."""
+    """The startup options of a node, apart from its storage, transports and machines."""
 
     config: RaftConfig
     cluster: str = "aegis"
-    introduction: PeerInfo = PeerInfo()  # what the node says of itself in its first handshakes
-    listening_seconds: float = 0.0  # for which a lone founder waits for members of an earlier cluster to call it
+    introduction: PeerInfo = PeerInfo()  # the peer info for the first handshakes
+    listening_seconds: float = 0.0  # how long a sole initial voter waits for calls from an earlier cluster
     transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: str = "quorum"  # for clients that name none
-    founding_refusal: str = ""  # the error of a founder whose directory holds no data; "" if it may found a cluster
+    founding_refusal: str = ""  # the error for an initial voter without data; "" if it may bootstrap
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
@@ -84,16 +84,17 @@ def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[Gro
 
 
 def bootstrap_settings(shards: ShardSettings, identity: Identity) -> Sharding | None:
-    """Return the settings with which the node of this directory would found shards; None if it founds none."""
+    """Return the settings with which this node would bootstrap shards, or None if it bootstraps none."""
     return shards.sharding if identity.is_sharded and not identity.joins else None
 
 
 def group_spec(
     options: NodeOptions, storage: Storage, group: GroupId, machine: Machine, found: RecoveredGroup | None
 ) -> GroupSpec:
-    """Return what the replica of a group starts from whose founders are the node's peers.
+    """Return the replica spec of a group whose initial voters are the node's peers.
 
-    `found` is what the disk holds of it. Raises ConfigError for a founder without data that must not found a cluster.
+    `found` is the group's recovered data. Raises ConfigError for an initial voter without data that must not bootstrap
+    a cluster.
     """
     config = options.config
     recovered = found or RecoveredGroup(HardState(), NOTHING, [])
@@ -115,7 +116,7 @@ def _stored_spec(
     recovered: RecoveredGroup,
     bootstrap: Configuration | None = None,
 ) -> GroupSpec:
-    """Return what the replica of `group` starts from, with the snapshot that `recovered` names."""
+    """Return the replica spec of `group`, with the snapshot that `recovered` names."""
     pieces: Iterable[bytes] | None = None
     snapshot_bytes = 0
     if recovered.snapshot is not None:
@@ -148,8 +149,8 @@ def _holds_only_other_bootstrap(recovered: RecoveredGroup, bootstrap: Configurat
 def differing_peers(config: RaftConfig, replicas: Iterable[Replica]) -> str:
     """Return a warning if the peers that a node was started with aren't the members that its directory knows, or "".
 
-    The list of peers founds the cluster at the first start. After that it only says where to call the others. A node
-    that was given no other peers gets no warning for those that it lacks.
+    The list of peers bootstraps the cluster at the first start. After that it only says where to call the others. A
+    node that was given no other peers gets no warning for those that it lacks.
     """
     given = set(config.voters)
     for replica in replicas:

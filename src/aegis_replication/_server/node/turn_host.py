@@ -1,4 +1,4 @@
-"""What the turns of a real node act on: its clock, transports, log and snapshots."""
+"""The host for the turns of a real node: its clock, transports, log and snapshots."""
 
 from collections.abc import Mapping, Sequence
 
@@ -17,9 +17,9 @@ from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsO
 
 
 class TurnHost:
-    """Carries out the effects of a real node. Keeps the contract `_core.engine.turn.Host`."""
+    """Executes the effects of a real node. Implements `_core.engine.turn.Host`."""
 
-    __slots__ = ("_audit", "_client_ports", "_engine", "_log_work", "_news", "_peers", "_snapshot_work")
+    __slots__ = ("_audit", "_client_ports", "_engine", "_log_work", "_notifications", "_peers", "_snapshot_work")
 
     def __init__(
         self,
@@ -32,13 +32,13 @@ class TurnHost:
         log_work: LogWork,
         snapshot_work: SnapshotWork,
     ) -> None:
-        self._engine, self._peers, self._client_ports, self._news = engine, peers, client_ports, news
+        self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, news
         self._audit = audit
         self._log_work, self._snapshot_work = log_work, snapshot_work
         self._report_origin()
 
     def _report_origin(self) -> None:
-        """Tell clients which cluster this node belongs to."""
+        """Report the cluster id to clients."""
         for port in self._client_ports:
             if isinstance(port, ReportsOrigin):
                 port.set_cluster_origin(self._engine.origin)
@@ -61,14 +61,14 @@ class TurnHost:
             self._peers.send_all(target, packets)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Connect with these nodes at these addresses, and update what handshakes with them say of this node."""
+        """Set the peers and their addresses, and update the peer info sent in handshakes."""
         self._peers.set_introduction(self._engine.introduction)
         self._peers.set_peers(peers)
         self._report_origin()
 
     def tell(self, effects: Effects) -> None:
         """Report what has changed to observers, event streams and the log file."""
-        self._news.tell(effects)
+        self._notifications.tell(effects)
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), with one write to each connection."""
@@ -82,5 +82,5 @@ class TurnHost:
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed already. Raises DiskFailed."""
-        self._news.written_bytes += sum([len(each.frame) for write in writes for each in write.entries])
+        self._notifications.written_bytes += sum([len(each.frame) for write in writes for each in write.entries])
         return self._log_work.write(writes)

@@ -1,4 +1,4 @@
-"""The timer that wakes a node when time passes without news."""
+"""The timer that wakes an idle node."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from typing import Final
 from aegis_replication._base.clock import now_seconds
 
 TOLERANCE_SECONDS: Final = 0.001
-"""A timer that is armed for up to so much later than needed isn't armed again, because that costs time."""
+"""Rearming is expensive, so a timer that is due at most this much too late is left as it is."""
 
 
 class TurnTimer:
@@ -21,7 +21,7 @@ class TurnTimer:
         self._due_seconds = 0.0  # on the node's clock
 
     def arm(self, due_seconds: float) -> None:
-        """Have the timer call at `due_seconds` at the latest. If it is armed for an earlier time, that stays."""
+        """Schedule the call for `due_seconds`, unless the timer is armed for an earlier time."""
         if self._handle is not None:
             if self._due_seconds <= due_seconds + TOLERANCE_SECONDS:
                 return

@@ -1,1 +1,1 @@
-"""What operators' tools get to see of a node: log lines, metrics, versions, and rows of a table of the cluster."""
+"""Observability of a node: logs, metrics, versions and status rows."""

@@ -1,7 +1,7 @@
-"""Log records as lines for operators' tools: one line a record, as text or as JSON, that nobody can forge.
+"""Log formatting as text or JSON: one line per record, safe against log injection.
 
-A message of ours begins with its fields, `group=1 node=n1 term=7 role=leader: won election with 2 of 3 votes`, up to
-the first ": ". What a stranger sent (an address, a name) stands behind that at the most, and as JSON it stays there.
+A message begins with its fields, `group=1 node=n1 term=7 role=leader: won election with 2 of 3 votes`, up to
+the first ": ". Untrusted text (an address, a name) appears only after that, and never becomes a JSON field.
 """
 
 import json
@@ -14,12 +14,12 @@ from aegis_replication._server.observability.writing import LineWriter, printabl
 LogFormat = Literal["text", "json"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
-_OWN: Final = ("time", "level", "logger", "message", "exception")  # of every line: no field may take their place
+_OWN: Final = ("time", "level", "logger", "message", "exception")  # reserved: a message's fields cannot replace these
 _NUMBERS: Final = frozenset(("group", "term", "index", "size_bytes", "lease_ms", "elapsed_ms"))
 
 
 def configure_logging(stream: TextIO, level: LogLevel, log_format: LogFormat) -> LineWriter:
-    """Send this process's log lines to `stream`, from `level` up; returns what writes them, for other lines there."""
+    """Send this process's log records of at least `level` to `stream`. Return the writer, for other output."""
     formatter = JsonLines() if log_format == "json" else TextLines()
     writer = LineWriter(stream.fileno(), lambda count: formatter.format(_dropped(count)))
     handler = _Handler(writer)
@@ -53,10 +53,10 @@ class _Handler(logging.Handler):
 
 
 class TextLines(logging.Formatter):
-    """One line for people: time, level, logger, message. A traceback follows on lines that begin with "  | "."""
+    """One line: time, level, logger, message. A traceback follows on lines that begin with "  | "."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record as one line, whatever its text holds, and the traceback's lines."""
+        """Return the record as one escaped line, followed by the lines of its traceback."""
         message = printable(record.getMessage())
         line = f"{self.formatTime(record)} {record.levelname:<7} {record.name} {message}"
         if record.exc_info:
@@ -69,7 +69,7 @@ class JsonLines(logging.Formatter):
     """One JSON object a line: time (UTC), level, logger, the message's own fields, and the rest of the message."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record as one line of ASCII, whatever its text holds."""
+        """Return the record as one line of ASCII JSON."""
         fields, message = split_fields(record.getMessage())
         said: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
@@ -84,7 +84,7 @@ class JsonLines(logging.Formatter):
 
 
 def split_fields(message: str) -> tuple[dict[str, str | int], str]:
-    """The fields that a message begins with, and its text; no fields unless all before the first ": " is fields."""
+    """Split a message into fields and text. The part before the first ": " counts only if it is all fields."""
     head, colon, text = message.partition(": ")
     fields: dict[str, str | int] = {}
     for word in head.split(" "):

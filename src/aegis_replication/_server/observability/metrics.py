@@ -11,7 +11,7 @@ from aegis_replication._base.histogram import Histogram
 
 
 class Metric(msgspec.Struct, frozen=True, gc=False):
-    """A counter only rises while the process lives; a histogram's buckets are fixed. Never one per key or client."""
+    """A metric definition. Counters never decrease, buckets are fixed, and no label names a key or client."""
 
     name: str
     kind: Literal["gauge", "counter", "histogram"]
@@ -20,13 +20,13 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def unit(self) -> str:
-        """ "seconds", "bytes" or "", as the name's end says."""
+        """The unit from the name's suffix: "seconds", "bytes" or ""."""
         last = self.name.removesuffix("_total").rpartition("_")[2]
         return last if last in ("seconds", "bytes") else ""
 
 
 class MetricSample(NamedTuple):
-    """One value of a metric at the time of the look; `labels` in the order of the metric's own."""
+    """The current value of a metric. `labels` are in the order of the metric's label names."""
 
     name: str
     value: float | Histogram
@@ -90,7 +90,7 @@ METRICS: Final = (
     _gauge("shard_tx_records", "commits that not all their shards have confirmed", "group"),
     _gauge("shard_tx_oldest_lock_seconds", "for how long this node has seen the oldest lock; 0: none", "group"),
     _gauge("peer_connected", "1 while the peer can be reached", "peer"),
-    _histogram("peer_round_trip", "from a sign of life to the peer's answer to it, every half second", "peer"),
+    _histogram("peer_round_trip", "round-trip time of a keepalive, measured every half second", "peer"),
     _gauge("peer_queued_bytes", "waiting for the peer's connection to take more", "peer"),
     _counter("peer_packets_sent", "packets handed to the peer's connection", "peer"),
     _counter("peer_packets_dropped", "packets dropped: unreachable, full, too_large", "peer", "reason"),
@@ -99,7 +99,7 @@ METRICS: Final = (
     _counter("wal_bytes", "bytes of entries written to the log"),
     _gauge("wal_segments", "segment files of the log"),
     _gauge("wal_flushes_aside", "1 while a helper process does the flushes, since they are slow"),
-    _gauge("disk_full", "1 while writes are refused for want of room"),
+    _gauge("disk_full", "1 while writes are refused for lack of disk space"),
     _gauge("disk_live_bytes", "log records that are still needed, and snapshots"),
     _gauge("disk_allocated_bytes", "what the data directory takes"),
     _gauge("disk_free_bytes", "free for this process on the data directory's file system"),

@@ -1,4 +1,4 @@
-"""What nodes say of themselves as rows of a table, for `aegis status` and for the status page of a node."""
+"""Node statuses as table rows, for `aegis status` and the status page."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,9 +9,9 @@ from aegis_replication._base.ids import FIRST_SHARD
 from aegis_replication._core.protocol.management import ShardOverview
 
 
-def summary(leader: str | None, troubles: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def summary(leader: str | None, problems: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the status of a cluster: who leads, what is wrong, and a row for each node."""
-    return {"leader": leader, "healthy": not troubles, "troubles": troubles, "nodes": rows}
+    return {"leader": leader, "healthy": not problems, "troubles": problems, "nodes": rows}
 
 
 def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None) -> dict[str, Any]:
@@ -20,22 +20,22 @@ def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None
     A node of a sharded cluster adds "shards": the `overview`, which only the catalog's leader has.
     """
     leader = home_of(status).get("leader")
-    troubles = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
+    problems = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
     if full := status.get("disk", {}).get("full"):
-        troubles.append(f"{status['node']}: {full}")
-    troubles += _complaints(status, "states_differ")
+        problems.append(f"{status['node']}: {full}")
+    problems += _complaints(status, "states_differ")
     if not leader:
         refusals = status.get("refused_by", {}).items()
-        troubles += [f"{status['node']} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
+        problems += [f"{status['node']} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
     rows = [node_row({"address": "", **status})]
     if "0" not in status["groups"]:
-        return summary(leader, troubles, rows)
-    troubles += _shard_problems(status, overview)
-    return {**summary(leader, troubles, rows), "shards": msgspec.to_builtins(overview)}
+        return summary(leader, problems, rows)
+    problems += _shard_problems(status, overview)
+    return {**summary(leader, problems, rows), "shards": msgspec.to_builtins(overview)}
 
 
 def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -> list[str]:
-    """Return what is wrong with all shards; without an `overview`, with those in which the node votes."""
+    """Return the problems of all shards or, without an `overview`, of those in which the node votes."""
     if overview is None:
         own = {int(group): each for group, each in status["groups"].items() if each["membership"] == "voter"}
         found = {"no leader": sorted(group for group, each in own.items() if group and not each["leader"])}
@@ -48,7 +48,7 @@ def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -
 
 
 def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the row of a node, from what it says of itself."""
+    """Return the table row for a node's status."""
     group, disk = home_of(node), node.get("disk", {})
     committed, applied = group.get("committed_index"), group.get("applied_index")
     return {
@@ -106,6 +106,6 @@ def _role_of(group: Mapping[str, Any]) -> str:
 
 
 def home_of(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a node says of its home group, which is the catalog or the only one; empty if it didn't answer."""
+    """Return the status of a node's home group (the catalog or the only group); empty if the node did not answer."""
     groups: Mapping[str, dict[str, Any]] = node.get("groups", {})
     return groups.get("0") or groups.get("1", {})

@@ -1,4 +1,4 @@
-"""The versions that a report of a problem needs: of this package, of Python, of formats and of installed packages."""
+"""Versions for bug reports: this package, Python, formats and installed packages."""
 
 import platform
 from importlib.metadata import PackageNotFoundError

@@ -1,4 +1,4 @@
-"""Lines of text for people and tools: never does the one who has a line wait for the one who reads it."""
+"""Line output that a slow reader cannot stall."""
 
 import codecs
 import io
@@ -19,14 +19,14 @@ _escape: Final = codecs.lookup("unicode_escape").encode  # found now: later ther
 
 
 def printable(text: str) -> str:
-    """Return `text`; all that could end a line, move a cursor or turn the direction of reading becomes an escape."""
+    """Return `text` with line breaks, cursor controls and bidirectional controls escaped."""
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else _escape(each, "surrogatepass")[0].decode("ascii") for each in text)
 
 
 def tell(line: str) -> None:
-    """Write one line to standard error, whatever `line` holds; drop it when that is closed, full, or read by nobody."""
+    """Write one escaped line to standard error. If the stream is closed, full or unread, drop the line."""
     stream = sys.stderr
     try:
         if stream is not None and _takes_text(stream):
@@ -36,7 +36,7 @@ def tell(line: str) -> None:
 
 
 def _takes_text(stream: TextIO) -> bool:
-    """Would a line be taken within a second?"""
+    """Return whether the stream becomes writable within a second."""
     if not hasattr(select, "poll"):
         return True
     poll = select.poll()
@@ -50,8 +50,8 @@ def _takes_text(stream: TextIO) -> bool:
 class LineWriter:
     """Writes lines to a descriptor, in order, from a thread of its own.
 
-    A reader that has stopped, or a full disk, costs lines: `note(count)` makes the line that says how many, as soon as
-    lines are taken again.
+    If the reader stalls or the disk is full, lines are dropped. When writing resumes, `note(count)` supplies a line
+    that reports how many.
     """
 
     def __init__(self, descriptor: int, note: Callable[[int], str]) -> None:
@@ -60,11 +60,11 @@ class LineWriter:
         self._lines: deque[str] = deque()
         self._dropped = 0
         self._is_writing = False
-        self._is_cut = False  # does what was written last end within a line?
+        self._is_cut = False  # whether the last write ended within a line
         threading.Thread(target=self._run, name="aegis-lines", daemon=True).start()
 
     def put(self, line: str) -> None:
-        """Have a line written; returns at once."""
+        """Queue a line without blocking."""
         with self._changed:
             if len(self._lines) >= LINES_MAX:
                 self._dropped += 1
@@ -73,7 +73,7 @@ class LineWriter:
             self._changed.notify_all()
 
     def flush(self, seconds: float = _TIMEOUT_MS / 1000) -> None:
-        """Wait until all lines are written, at most for so long."""
+        """Wait until all lines are written or the timeout expires."""
         with self._changed:
             self._changed.wait_for(lambda: not (self._lines or self._is_writing), seconds)
 
@@ -92,7 +92,7 @@ class LineWriter:
                     self._dropped += dropped
 
     def _write(self, lines: list[str]) -> int:
-        """Write the lines; how many found no room."""
+        """Write the lines, and return how many could not be written."""
         data = "".join([f"{line}\n" for line in lines]).encode("utf-8", "backslashreplace")
         if self._is_cut:
             data = b"\n" + data

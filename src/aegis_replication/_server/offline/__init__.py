@@ -1,1 +1,1 @@
-"""Work on data directories while no node runs on them: restoring a backup, recovering a cluster, setting data aside."""
+"""Offline operations on data directories: restore, cluster recovery and quarantine."""

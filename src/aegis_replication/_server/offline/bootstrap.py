@@ -1,4 +1,4 @@
-"""The first snapshots of a sharded cluster that begins anew from old states: after a restore or a recovery."""
+"""The bootstrap snapshots of a sharded cluster after a restore or a recovery."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""Setting aside the files of a node whose disk may have lost votes or entries, so that it can start on an empty one.
+"""Quarantine of the files of a node whose disk may have lost votes or entries, so that the node can start empty.
 
 Nothing is deleted. The node that starts on the emptied directory has another incarnation. So the other members refuse
 it until an operator has removed the old node and added the new one.
@@ -25,7 +25,7 @@ QUARANTINE_NAME = "set-aside-"
 
 
 class Quarantined(msgspec.Struct, frozen=True):
-    """The result of setting a directory aside. Its field names are API: `aegis wal set-aside -o json`."""
+    """The result of quarantining a directory. Its field names are API: `aegis wal set-aside -o json`."""
 
     directory: str
     cluster: str
@@ -38,7 +38,7 @@ class Quarantined(msgspec.Struct, frozen=True):
 def quarantine(
     directory: str | os.PathLike[str], stamp: str, *, is_to_change: bool, files: Files | None = None
 ) -> Quarantined:
-    """Move the files of a stopped node to `set-aside-STAMP` in its directory. Without `is_to_change` only say which.
+    """Move a stopped node's files to `set-aside-STAMP` in its directory. Without `is_to_change`, only list them.
 
     The identity is moved last. If the call is interrupted, no node starts there until the same call has moved the rest.
     Raises DirectoryInUse while a node runs on the directory, and StorageError if it isn't the data directory of a node.
@@ -75,7 +75,7 @@ def _move(files: Files, source: str, target: str) -> None:
 
 
 def _owner_of(files: Files, root: str) -> Identity:
-    """Return whose directory this is; with "?" for both names if the identity file is damaged."""
+    """Return the directory's identity; with "?" for both names if the identity file is damaged."""
     try:
         found = read_identity(files, root)
     except StorageError:

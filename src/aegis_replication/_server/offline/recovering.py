@@ -1,4 +1,4 @@
-"""Recovering a cluster whose majority is lost for good: one survivor becomes its only voter.
+"""Recovering a cluster whose majority is lost permanently: one survivor becomes its only voter.
 
 That breaks a promise of Raft: writes that only the lost voters had are gone, acknowledged or not. Therefore
 
@@ -30,7 +30,7 @@ from aegis_replication.storage.segments import SEGMENT_BYTES
 
 
 class Survivor(msgspec.Struct, frozen=True):
-    """A data directory from which a group could go on. Its field names are API: `aegis cluster recover -o json`."""
+    """A data directory from which a group could continue. Its field names are API: `aegis cluster recover -o json`."""
 
     directory: str
     cluster: str
@@ -81,7 +81,7 @@ def read_survivor(
         whose = inspection.identity
     configuration = configuration_of(found) if found is not None else Configuration()
     if found is None or not configuration.members:
-        raise ChangeRefused(f"{os.fspath(directory)}: node {whose.node} was never a member: it knows of nobody's data")
+        raise ChangeRefused(f"{os.fspath(directory)}: node {whose.node} was never a member: it holds no cluster data")
     check_format(configuration.format, f"{os.fspath(directory)}: its group")
     last = last_entry(found)
     return Survivor(

@@ -1,6 +1,6 @@
-"""Recovering a sharded cluster in which a group has lost its majority for good: the survivors become its only nodes.
+"""Recovering a sharded cluster after a group's permanent loss of quorum: the survivors become its only nodes.
 
-Each group goes on from its best copy, which is saved as a snapshot of a later term on the survivors that are to hold
+Each group continues from its best copy, which is saved as a snapshot of a later term on the survivors that are to hold
 it. As without shards (`_server.offline.recovering`), they get new incarnations, and the cluster keeps a note.
 """
 
@@ -90,7 +90,7 @@ def _inspecting(directories: Paths) -> Iterator[Survivors]:
 
 
 def _plan(survivors: Survivors) -> ShardRecovery:
-    """Return what a recovery of these survivors does."""
+    """Return the recovery plan for these survivors."""
     nodes = tuple(sorted(each.identity.node for each in survivors.directories))
     removed = tuple(sorted(survivors.members.members.difference(nodes)))
     return ShardRecovery(survivors.directories[0].identity.cluster, nodes, removed, tuple(survivors.survey()))
@@ -114,7 +114,7 @@ def _check(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
 
 
 def _detail(plan: ShardRecovery) -> str:
-    """Return what `aegis status` is to say of the recovery."""
+    """Return the description of the recovery for `aegis status`."""
     facts = {
         "without": plan.removed,
         "writes may be lost in shards": plan.shards("unsure"),

@@ -1,4 +1,4 @@
-"""Restoring a backup: it becomes the data directory of a node that founds a new cluster."""
+"""Restoring a backup: it becomes the data directory of a node that bootstraps a new cluster."""
 
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -61,7 +61,7 @@ def restore(
 
     The sessions of clients come along: a command that was applied before the backup is still applied once. Leases are
     off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
-    would take this one for theirs, unless `same_cluster` says that they are gone for good. `now_ms` is Unix time.
+    would take this one for theirs, unless `same_cluster` says that they are gone permanently. `now_ms` is Unix time.
 
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
 
@@ -78,7 +78,7 @@ def restore(
                 "Give the new cluster another name, or say that the old one is gone for good (--same-cluster; "
                 "same_cluster=True in a program)"
             )
-        founders = _founders(backup, name, nodes)
+        founders = _initial_voters(backup, name, nodes)
         backup.verify()  # before anything is made
         for part in backup.parts.values():
             old = decode_configuration(part.meta.configuration)
@@ -107,8 +107,8 @@ def restore(
         return Restored(root, cluster, name, identity.incarnation, head, tuple(sorted(first.keys() - {head.group})))
 
 
-def _founders(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
-    """Return the nodes that begin the new cluster, in order. Raises InvalidArgument."""
+def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
+    """Return the initial voters of the new cluster, in order. Raises InvalidArgument."""
     names = sorted(map(node_id, several("nodes", nodes))) or [node]
     if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
         raise InvalidArgument(f"nodes = {','.join(names)}: name up to {MEMBERS_MAX}, each once, {node} among them")
@@ -118,12 +118,13 @@ def _founders(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) ->
 
 
 def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
-    """Return the first snapshots of one founder of a sharded cluster: the new catalog, and its shards."""
+    """Return the first snapshots of one initial voter of a sharded cluster: the new catalog, and its shards."""
     head, machine = backup.head, catalog_machine()
     if len(founders) == 1:
         new = ShardBootstrap({identity.node: identity.incarnation}, identity.incarnation)
     else:
-        # Each founder must compute the same bytes. Another file, list or format gives an origin that is refused.
+        # Each initial voter must compute the same bytes. Another file, list or format gives a cluster id that is
+        # refused.
         origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders, FORMAT_COORDINATION)))
         new, now_ms = ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
     machine.restore(backup.pieces())

@@ -1,4 +1,4 @@
-"""Making the surviving copies of shards fit one catalog, although each may be from before or after any split."""
+"""Reconciling the surviving copies of shards with one catalog. Each copy may precede or follow any split."""
 
 from collections.abc import Callable, Iterable
 from types import GeneratorType
@@ -18,7 +18,10 @@ from aegis_replication.state_machine.sessions import SessionMachine
 
 
 class ShardStates:
-    """The states with which the shards of `catalog` go on. `replay` loads the best copy of one of the shards `held`."""
+    """The states with which the shards of `catalog` continue.
+
+    `replay` loads the best copy of one of the shards `held`.
+    """
 
     def __init__(self, catalog: Catalog, held: Iterable[GroupId], replay: Callable[[GroupId], SessionMachine]) -> None:
         self._strategy, self._replay = catalog.sharding.strategy, replay
@@ -59,7 +62,7 @@ class ShardStates:
                 return
 
     def state(self, shard: Shard) -> SessionMachine:
-        """Return a machine with the keys that are left of a shard, and no transaction that nobody could settle."""
+        """Return a machine with the surviving keys of a shard and no unresolvable transactions."""
         source = self.sources.get(shard.id)
         if source == shard.id:
             return self._fit(self._replay(source), shard)
@@ -120,6 +123,6 @@ def _loaded(split_off: SplitOff | None) -> SessionMachine:
 
 
 def _carry_out(machine: SessionMachine, command: Any) -> None:
-    """Carry out a command outside of any entry and session."""
+    """Execute a command outside of any entry and session."""
     if isinstance(result := machine.inner.handlers[type(command)](command), GeneratorType):
         finish(result)

@@ -45,7 +45,7 @@ class Directory(msgspec.Struct, frozen=True):
         return last_entry(self.groups[group]) if group in self.groups else NOTHING
 
     def is_known_to(self, configuration: Configuration) -> bool:
-        """Whether `configuration` means this very directory by the node's name."""
+        """Return whether the node's entry in `configuration` refers to this directory."""
         identity = self.identity
         return configuration.incarnations.get(identity.node, identity.incarnation) == identity.incarnation
 
@@ -92,7 +92,7 @@ class Survivors:
     def replay(self, group: GroupId) -> SessionMachine:
         """Return a machine that has applied the whole best log of `group`, committed or not.
 
-        A shard keeps the keys that it split off last, also behind a release: the nodes that took them may be lost.
+        A shard keeps the keys that it split off last, also after a release: the nodes that took them may be lost.
         """
         machine = catalog_machine() if group == CATALOG_GROUP else shard_machine()
         if group != CATALOG_GROUP:

@@ -129,7 +129,7 @@ class _DialedStream(StreamTransport):
         await self._outside.wait_for_answer()
 
     def close(self) -> None:
-        """Send what waits, then end the stream; within CLOSE_SECONDS, whatever the other side does."""
+        """Send buffered data, then end the stream; within CLOSE_SECONDS, whatever the other side does."""
         super().close()
         self.is_decided.set()
         if self._deadline is None and self._task is not None and not self._task.done():
@@ -139,7 +139,7 @@ class _DialedStream(StreamTransport):
             self._task.add_done_callback(closing.discard)
 
     def abort(self) -> None:
-        """End the stream and its connection at once. gRPC then finishes all that is under way."""
+        """End the stream and its connection at once. gRPC then finishes all that is in progress."""
         self._was_reset |= self.error is not None and not self._outside.transport.is_closing()
         super().abort()
         self._outside.abort()

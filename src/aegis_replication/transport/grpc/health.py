@@ -15,7 +15,7 @@ from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
 
 WATCH_SECONDS: Final = 0.5  # between two looks for a change
-CALLS_MAX: Final = 256  # at a time; watchers get half of them, so that probes find room
+CALLS_MAX: Final = 256  # concurrent calls; watchers get half, which leaves capacity for probes
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = b"\x08\x01", b"\x08\x02", b"\x08\x03"  # HealthCheckResponse, encoded
 

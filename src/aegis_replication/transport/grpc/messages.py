@@ -52,7 +52,7 @@ def decode_field(message: bytes) -> bytes:
 
 
 def _read_varint(message: bytes, position: int) -> tuple[int, int]:
-    """Return the number at `position`, and the position behind it. Raises ProtocolError if it has no end."""
+    """Return the number at `position`, and the position after it. Raises ProtocolError if it has no end."""
     value = 0
     for count, byte in enumerate(message[position : position + 10]):
         value |= (byte & 0x7F) << 7 * count

@@ -18,7 +18,7 @@ from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
 
 class GrpcPeerTransport(TcpPeerTransport):
-    """Packets between nodes over gRPC. Keeps the contract `PeerTransport`, with the arguments of `TcpPeerTransport`.
+    """Packets between nodes over gRPC. Implements `PeerTransport`, with the arguments of `TcpPeerTransport`.
 
     With a peer that speaks only TCP it speaks TCP, so a cluster stays whole while it changes its transport.
     """
@@ -35,7 +35,7 @@ class GrpcPeerTransport(TcpPeerTransport):
             await super().start(handler)
 
     async def stop(self) -> None:
-        """Close everything. The handler is told nothing more."""
+        """Close everything. The handler gets no further calls."""
         await super().stop()
         await self.server.stop()
         await wait_streams_closed()
@@ -48,7 +48,7 @@ class GrpcPeerTransport(TcpPeerTransport):
 
 
 class GrpcClientPort(TcpClientPort):
-    """A node's port for clients over gRPC. Keeps the contract `ClientPort`, with the arguments of `TcpClientPort`.
+    """A node's port for clients over gRPC. Implements `ClientPort`, with the arguments of `TcpClientPort`.
 
     Clients that speak TCP are served with `takes_tcp`, and otherwise told to use gRPC.
     """

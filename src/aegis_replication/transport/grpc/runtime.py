@@ -44,7 +44,7 @@ def start_grpc() -> None:
         if _started_in:
             return
         _started_in = os.getpid()
-        # gRPC's handlers for forks can't save grpc.aio. They only hold up the parent, and write to standard error.
+        # gRPC's handlers for forks can't save grpc.aio. They only block the parent, and write to standard error.
         was_set = _FORK_HANDLERS in os.environ
         os.environ.setdefault(_FORK_HANDLERS, "0")
         grpc.aio.init_grpc_aio()

@@ -106,7 +106,7 @@ class StreamTransport(asyncio.Transport):
         return len(self._unsent)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Tell the protocol to pause above `high` unsent bytes, and to go on at a quarter of that."""
+        """Tell the protocol to pause above `high` unsent bytes, and to continue at a quarter of that."""
         self._high_bytes = max(high or 0, _HIGH_BYTES_MIN)
 
     def pause_reading(self) -> None:
@@ -131,7 +131,7 @@ class StreamTransport(asyncio.Transport):
         return self._is_closing
 
     def close(self) -> None:
-        """Send what waits, then end the stream."""
+        """Send buffered data, then end the stream."""
         self._is_closing = True
         self._has_work.set()
         self._may_read.set()

@@ -62,7 +62,7 @@ def test_the_process_itself_is_shown() -> None:
 
 
 def test_a_figure_that_is_no_metric_is_a_mistake_of_ours() -> None:
-    with pytest.raises(AssertionError, match="figures of no metric: aegis_nonsense"):
+    with pytest.raises(AssertionError, match="samples of unknown metrics: aegis_nonsense"):
         metrics_page([lambda: [MetricSample("aegis_nonsense", 1)]])(Request())
 
 
