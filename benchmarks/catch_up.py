@@ -225,7 +225,7 @@ async def _settled(cluster: LocalProcesses, names: list[str]) -> str:
 def _group(cluster: LocalProcesses, name: str) -> dict[str, Any]:
     answer = cluster.status([name], timeout=60.0)[name]
     if answer is None:
-        raise SystemExit(f"{name} says nothing: {cluster.nodes[name].last_words()}")
+        raise SystemExit(f"{name} says nothing: {cluster.nodes[name].log_tail()}")
     group: dict[str, Any] = home_of(answer)
     return group
 

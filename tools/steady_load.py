@@ -21,7 +21,7 @@ import msgspec
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, local_sharding
-from aegis_replication._tools.verify.faulty_node import ENVIRONMENT, Trouble
+from aegis_replication._tools.verify.faulty_node import ENVIRONMENT, NodeFaults
 from aegis_replication.crdt import LWWRegister
 
 MIB = 1024 * 1024
@@ -109,7 +109,7 @@ def _flush_modes(cluster: LocalProcesses) -> dict[str, str]:
     modes = {}
     for name, status in cluster.status(timeout=30.0).items():
         if status is None:
-            raise cluster.with_last_words(aegis.Unavailable(f"{name} gives no answer"), name)
+            raise cluster.with_log_tails(aegis.Unavailable(f"{name} gives no answer"), name)
         modes[name] = status["disk"]["flush_mode"]
     return modes
 
@@ -127,7 +127,7 @@ async def _slow_down(cluster: LocalProcesses, trouble: Path) -> None:
 def _delay_flushes(trouble: Path, seconds: float) -> None:
     """Atomically replace the file from which the nodes read the delay of each flush."""
     draft = trouble.with_suffix(".tmp")
-    draft.write_bytes(msgspec.json.encode(Trouble(flush_seconds=seconds)))
+    draft.write_bytes(msgspec.json.encode(NodeFaults(flush_seconds=seconds)))
     draft.replace(trouble)
 
 

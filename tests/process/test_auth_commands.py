@@ -83,7 +83,7 @@ def test_a_node_joins_with_the_token_of_an_admin_and_enforces_the_rules(cluster_
     node.start()
     deadline = time.monotonic() + HUNG_SECONDS
     while "joined" not in node.log_path.read_text():
-        assert time.monotonic() < deadline, node.last_words()
+        assert time.monotonic() < deadline, node.log_tail()
         time.sleep(0.05)
 
     aegis(node, "", "kv get k", exit_codes.NOT_ALLOWED)

@@ -58,7 +58,7 @@ def group_of(cluster, name: str) -> dict:
 def wait_for(cluster, name: str, is_so, what: str) -> dict:
     deadline = time.monotonic() + HUNG_SECONDS
     while not is_so(group := group_of(cluster, name)):
-        assert time.monotonic() < deadline, f"hung: {name} is not {what}: {group}; {cluster.nodes[name].last_words()}"
+        assert time.monotonic() < deadline, f"hung: {name} is not {what}: {group}; {cluster.nodes[name].log_tail()}"
         time.sleep(0.05)
     return group
 

@@ -135,7 +135,7 @@ async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(clus
     assert versions["aegis"]
     until("the port is named", lambda: f", http {node.http_address}, " in node.log_path.read_text())
     assert code == 2
-    assert f"node.http = '{node.http_address}': cannot listen there" in second.last_words()
+    assert f"node.http = '{node.http_address}': cannot listen there" in second.log_tail()
 
 
 def answer_to(sent: bytes, node: NodeProcess) -> bytes:

@@ -42,7 +42,7 @@ async def lost_after_rounds(cluster, loaded, seed: int, rounds: int) -> list[str
 def copies_equal_after_stop(cluster) -> bool:
     cluster.wait_caught_up()
     codes = cluster.stop()
-    assert set(codes.values()) == {0}, {name: node.last_words() for name, node in cluster.nodes.items()}
+    assert set(codes.values()) == {0}, {name: node.log_tail() for name, node in cluster.nodes.items()}
     for node in cluster.nodes.values():
         log = node.log_path.read_text(errors="replace")
         assert "Traceback" not in log, log

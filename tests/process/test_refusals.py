@@ -131,7 +131,7 @@ def test_a_directory_that_is_something_else_is_refused(tmp_path):
 
 def test_sigterm_stops_a_node_with_exit_code_0_and_a_last_word(single):
     assert single.terminate() == 0
-    assert "stopped; everything acknowledged is on disk" in single.last_words()
+    assert "stopped; everything acknowledged is on disk" in single.log_tail()
 
 
 def test_ctrl_c_stops_a_node_with_exit_code_0(single):
@@ -206,7 +206,7 @@ def test_a_node_whose_disk_fails_ends_with_one_clear_line_and_the_others_go_on(c
     code = leader.process.wait(HUNG_SECONDS)
 
     assert code == 1
-    assert f"aegis: {leader.node} stopped by itself (DiskFailed)" in leader.last_words()
+    assert f"aegis: {leader.node} stopped by itself (DiskFailed)" in leader.log_tail()
     assert "Traceback" not in leader.log_path.read_text()
     assert during.returncode == 0, during.stderr
     assert aegis("kv", "get", "before", **endpoints).stdout == "1\n"

@@ -113,7 +113,7 @@ def list_tokens(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 
 @tokens.command(name="revoke", help_epilogue=examples("aegis auth token revoke shop 3f9a1c0b77e2"))
 def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Make a token invalid, also on open connections.
+    """Revoke a token, including on open connections.
 
     Parameters
     ----------
@@ -130,7 +130,7 @@ def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Form
 def grant_role(
     user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
 ) -> None:
-    """Give a user one more role.
+    """Grant a role to a user.
 
     Parameters
     ----------
@@ -157,7 +157,7 @@ def list_roles(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 def revoke_role(
     user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
 ) -> None:
-    """Take a role from a user, also on open connections.
+    """Revoke a user's role, including on open connections.
 
     Parameters
     ----------
@@ -204,7 +204,7 @@ def _role_row(user: str, role: Role, format: Format) -> dict[str, Any]:
 
 
 def _print_token(done: str, user: str, token: str, format: Format) -> None:
-    """Print a new token. For people it is alone on standard output, so that it can go to a file."""
+    """Print a new token. In table format, standard output holds only the token, so that it can be redirected."""
     id = token_id(digest_of(token.encode()))
     if format.output == "table":
         with report(done):

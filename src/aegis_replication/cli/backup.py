@@ -48,7 +48,7 @@ def backup(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Write the state of a running cluster to FILE: all that was acknowledged before, of one moment, checksummed.
+    """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
     The leader saves a snapshot, and it is fetched at the pace of this side; the cluster goes on meanwhile. FILE appears
     when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
@@ -103,7 +103,7 @@ def restore(
     same_cluster: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> None:
-    """Bootstrap a new cluster from a backup: the data directory of its first node; the others join it.
+    """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
 
     Nothing is ever restored over existing data. Clients' sessions come along, members, leases and objects don't.
 
@@ -125,7 +125,7 @@ def restore(
     """
     if file.is_dir():
         raise InvalidArgument(f"{file} is a directory: name a file that `aegis backup` made")
-    founders = [each.strip() for each in nodes.split(",") if each.strip()]
+    initial_voters = [each.strip() for each in nodes.split(",") if each.strip()]
     with progress() as shown:
         restored = restore_backup(
             file,
@@ -134,13 +134,13 @@ def restore(
             node=name,
             now_ms=time.time_ns() // 1_000_000,
             random=SystemRandom(),
-            nodes=founders,
+            nodes=initial_voters,
             same_cluster=same_cluster,
             on_progress=follow(shown, "restoring, pieces"),
         )
         shown.end()
     if format.output == "table":
-        head, others = restored.backup, ", ".join(each for each in founders if each != name)
+        head, others = restored.backup, ", ".join(each for each in initial_voters if each != name)
         held = f"{len(restored.shards)} of {head.shards} shards" if head.shards else f"entry {head.index}"
         advice = "Start it without --peers, the others with --join"
         if others:

@@ -177,13 +177,13 @@ def kv(
         directory=data,
         allow_memory=allow_memory,
     )
-    figures = run_kv(bench, say)
+    metrics = run_kv(bench, say)
     what = "reads" if reads else "writes"
-    print_record(figures, format.output, columns=(f"{what}_per_second", f"{what}_per_cpu_second", *_COLUMNS))
-    if figures["generator_bound"]:
+    print_record(metrics, format.output, columns=(f"{what}_per_second", f"{what}_per_cpu_second", *_COLUMNS))
+    if metrics["generator_bound"]:
         say("aegis: generator-bound: the load generator used more than 80 % of a core; the nodes could do more")
-    if figures["errors"]:
-        say(f"aegis: {figures['errors']} requests failed, the first with: {figures['first_error']}")
+    if metrics["errors"]:
+        say(f"aegis: {metrics['errors']} requests failed, the first with: {metrics['first_error']}")
         return exit_codes.ERROR
     return exit_codes.OK
 
@@ -209,7 +209,7 @@ def failover(
     data: Path | None = None,
     format: Format = FORMAT,
 ) -> int:
-    """Take the leader away under a steady stream of writes, and measure the time to the next acknowledged one.
+    """Fail the leader under a steady write load, and measure the time to the next acknowledged write.
 
     Election timeouts are 150 to 300 ms. What counts is the first write that began after the fault, as a client of the
     library sees it. After each round the node comes back, and the next begins when all are level.
@@ -250,9 +250,9 @@ def failover(
         loop=loop,
     )
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=data, ignore_cleanup_errors=True) as directory:
-        figures = run(run_failover(bench, Path(directory), say), "auto")
-    columns = [name for name in figures if name != "runs"] if format.output == "table" else []
-    print_record(figures, format.output, columns=columns)
+        metrics = run(run_failover(bench, Path(directory), say), "auto")
+    columns = [name for name in metrics if name != "runs"] if format.output == "table" else []
+    print_record(metrics, format.output, columns=columns)
     return exit_codes.OK
 
 
@@ -297,6 +297,6 @@ def shards(
     bench = KvBench(
         local=local, shards=groups, tls=tls, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data
     )
-    figures = run_shards(bench, say, is_idle=idle)
-    print_record(figures, format.output)
-    return exit_codes.ERROR if figures.get("errors") else exit_codes.OK
+    metrics = run_shards(bench, say, is_idle=idle)
+    print_record(metrics, format.output)
+    return exit_codes.ERROR if metrics.get("errors") else exit_codes.OK

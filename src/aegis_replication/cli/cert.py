@@ -27,7 +27,7 @@ Renew = Annotated[bool, Parameter(negative=(), help="Replace a certificate and k
 
 @app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
 def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
-    """Make the authority of one cluster: ca.crt, which nodes and clients trust, and ca.key, which signs."""
+    """Create a cluster's certificate authority: ca.crt, which nodes and clients trust, and the signing key ca.key."""
     from aegis_replication.transport.certificates import Authority
 
     made = Authority.create(directory, days=days).own

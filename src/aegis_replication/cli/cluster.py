@@ -1,4 +1,4 @@
-"""The commands of `aegis cluster`: move leadership, switch leases, recover from a lost majority."""
+"""The commands of `aegis cluster`: leadership transfer, lease reads, and recovery from a lost majority."""
 
 from typing import Literal
 
@@ -24,7 +24,7 @@ app.command("aegis_replication.cli.recover:app", name="recover", help="Go on wit
 
 @app.command(help_epilogue=examples("aegis cluster transfer-leader", "aegis cluster transfer-leader n2"))
 def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Let another node lead: NODE, or whoever is best. Nothing is lost; writes wait for a moment.
+    """Transfer leadership to NODE, or to the best candidate. Writes pause briefly, and none is lost.
 
     A NODE that leads already stays; a learner, or a node that doesn't answer, is refused.
 
@@ -48,7 +48,7 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
 
 @app.command(help_epilogue=examples("aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json"))
 def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Let the leader answer reads by lease, without asking a majority: on or off; without a word, say how it is.
+    """Turn lease reads on or off, or show the setting. With a lease, the leader reads without asking a majority.
 
     Quicker reads for a trust in clocks: with leases on, a read may be stale if a node's clock runs more than a tenth
     too fast or too slow, and after a crash it takes longer until another leads. docs/guarantees.md says all of it.

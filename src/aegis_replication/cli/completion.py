@@ -1,4 +1,4 @@
-"""The command `aegis completion`: a script that completes words in a shell."""
+"""The command `aegis completion`: shell completion scripts."""
 
 from typing import Literal
 

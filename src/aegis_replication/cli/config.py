@@ -1,4 +1,4 @@
-"""The commands of `aegis config`: show, check or begin a configuration file."""
+"""The commands of `aegis config`: show, check or create a configuration file."""
 
 import json
 from collections.abc import Iterator
@@ -38,7 +38,7 @@ File = Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG")]
 def show(
     file: File = None, /, *, origin: Annotated[bool, Parameter(negative=())] = False, format: Format = FORMAT
 ) -> None:
-    """Print every setting as a node would take it from FILE, the environment and the defaults.
+    """Print the effective value of every setting, from FILE, the environment and the defaults.
 
     Parameters
     ----------
@@ -50,7 +50,7 @@ def show(
     settings = load_config(file)
     with suppress(StorageError, IncompatibleVersion):  # `check` reports a directory that can't be read
         settings = with_stored_names(settings)
-    rows = [_as_taken(row, settings) for row in settings.rows()]
+    rows = [_effective_row(row, settings) for row in settings.rows()]
     if format.output == "json":
         print_json(_nested(rows, origin=origin))
         return
@@ -61,7 +61,7 @@ def show(
 
 @app.command(help_epilogue=examples("aegis config check aegis.toml"))
 def check(file: File = None, /) -> None:
-    """Say whether a node would start with FILE; exit code 2 and the reason if not.
+    """Check whether a node would start with FILE. If not, print the reason and exit with code 2.
 
     Certificates, token files and the identity of the data directory are checked too. Ports are not, so the node may
     be running.
@@ -94,7 +94,7 @@ def check(file: File = None, /) -> None:
 
 @app.command(help_epilogue=examples("aegis config init > aegis.toml", "aegis config init aegis.toml"))
 def init(file: Path | None = None, /) -> None:
-    """Write a configuration file with every setting, its default and a line about it; nothing is set yet.
+    """Write a configuration template that lists every setting with its default and description, commented out.
 
     Parameters
     ----------
@@ -113,8 +113,8 @@ def init(file: Path | None = None, /) -> None:
     say(f"aegis: wrote {file}; start a node with it: aegis node start --config {as_word(file)}")
 
 
-def _as_taken(row: Row, settings: NodeConfig) -> Row:
-    """Return `row`, or the address for peers that a node takes when none is set: its own among the peers."""
+def _effective_row(row: Row, settings: NodeConfig) -> Row:
+    """Return `row` with its effective value: an unset node.peer_listen comes from cluster.peers."""
     if row.key != "node.peer_listen" or row.value == settings.peer_listen:
         return row
     return row._replace(value=settings.peer_listen, origin="cluster.peers")

@@ -37,13 +37,13 @@ class Choice:
     """The type of an object, and the nodes that take part in a call."""
 
     type: str | None = None
-    """The object's type, such as GCounter or LWWMap; else the type that it has."""
+    """The object's type, such as GCounter or LWWMap. Default: its existing type."""
 
     consistency: Level = "one"
     """How many nodes take part."""
 
     node: str | None = None
-    """The name of the node to ask; else the first of the endpoints that answers."""
+    """The name of the node to ask. Default: the first endpoint that responds."""
 
 
 CHOICE = Choice()
@@ -65,7 +65,7 @@ def get(name: str, /, *, choice: Choice = CHOICE, target: Target = TARGET, forma
 
 @app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
 def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Add to a counter, or take from it, and print its value. A new one is a PNCounter."""
+    """Increment or decrement a counter, and print its value. A new counter is a PNCounter."""
     _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, target, format)
 
 
@@ -166,7 +166,7 @@ def export(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Back up all objects to FILE, as of one moment at one node. The cluster goes on meanwhile.
+    """Back up a consistent snapshot of one node's CRDT objects to FILE, while the cluster keeps running.
 
     Parameters
     ----------
@@ -198,7 +198,7 @@ def import_(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Merge the objects that `aegis crdt export` wrote to FILE. Nothing counts twice, and no later change is undone.
+    """Merge the objects that `aegis crdt export` wrote to FILE. The merge is idempotent and keeps later changes.
 
     Parameters
     ----------
@@ -253,7 +253,7 @@ async def _compare(target: Target, name: str) -> list[dict[str, Any]]:
 
 
 async def _copies_at(target: Target, name: str, node: str | None) -> list[dict[str, Any]]:
-    """Return what one node holds under a name. A new client asks: one that has seen more elsewhere is refused."""
+    """Return one node's copies of an object. Uses a new client, because session guarantees reject a stale node."""
     async with target.connect() as db:
         handles = {kind: db.crdt(name, kind, node=node) for kind in await _types_of(db, name, node)}
         return [

@@ -1,4 +1,4 @@
-"""The commands of `aegis demo`: a cluster on this machine to try out, and the proof that nothing is lost."""
+"""The commands of `aegis demo`: a local cluster to try out, and the durability check."""
 
 import os
 import platform
@@ -67,7 +67,7 @@ def demo(
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     format: Format = FORMAT,
 ) -> int:
-    """Run a cluster on this machine in the foreground, or put one through its proof.
+    """Run a local cluster in the foreground, or check its durability.
 
     --check loads every named Unicode character through the cluster, kills the leader with SIGKILL at 40 %, starts it
     again at 60 %, reads everything back, kills all nodes at once, starts them from their disks, reads everything again,
@@ -155,7 +155,7 @@ def kill(node: str, /) -> None:
 
 @app.command(help_epilogue=examples("aegis demo start n1"))
 def start(node: str, /) -> None:
-    """Start a killed node of the running demo again, from its disk. When it returns, the node answers.
+    """Restart a killed node of the running demo from its disk, and wait until it responds.
 
     Parameters
     ----------
@@ -260,9 +260,9 @@ def _print_proof(proof: Proof, output: str) -> None:
         say("FAILED: " + "; ".join(_failures(proof)))
 
 
-def _shard_lines(figures: ShardMetrics) -> dict[str, Any]:
-    """Return the figures that were measured on shards."""
-    return {name: value for name, value in msgspec.structs.asdict(figures).items() if value is not None}
+def _shard_lines(metrics: ShardMetrics) -> dict[str, Any]:
+    """Return the shard metrics that were measured."""
+    return {name: value for name, value in msgspec.structs.asdict(metrics).items() if value is not None}
 
 
 def _print_line(value: Any) -> None:

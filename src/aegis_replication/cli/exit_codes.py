@@ -28,7 +28,7 @@ UNHEALTHY: Final = 7
 NOT_ALLOWED: Final = 8
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
-"""What a shell reports of a program that SIGPIPE ended."""
+"""The code that a shell reports for a process killed by SIGPIPE."""
 
 
 class NotFound(AegisError):
@@ -40,14 +40,14 @@ class Conflict(AegisError):
 
 
 class UnderWay(AegisError):
-    """A change has begun, wasn't over in time, and goes on by itself."""
+    """Waiting for a change timed out; the change continues in the background."""
 
 
 class Unhealthy(AegisError):
-    """The cluster answers, and something is wrong with it."""
+    """The cluster is reachable but unhealthy."""
 
 
-# The first that fits counts.
+# The first match wins.
 _CODES: Final = (
     (NotFound, NOT_FOUND),
     (Conflict, CONFLICT),
@@ -67,7 +67,7 @@ _CODES: Final = (
 )
 
 
-def ending_of(error: BaseException) -> int:
+def exit_code_of(error: BaseException) -> int:
     """Return the exit code for `error`."""
     for kind, code in _CODES:
         if isinstance(error, kind):

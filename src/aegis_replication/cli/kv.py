@@ -99,7 +99,7 @@ def get(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> int:
-    """Print the value of KEY as every acknowledged write left it; exit code 4 when the key isn't there.
+    """Print the value of KEY, linearizably by default. If the key doesn't exist, the exit code is 4.
 
     Parameters
     ----------
@@ -119,7 +119,7 @@ def get(
         lambda db: db.get(os.fsencode(key), consistency=consistency, replica=replica, max_staleness=max_staleness),
     )
     if item is None:
-        return _not_there(key)
+        return _not_found(key)
     if format.output == "table":
         print_bytes(item.value)
     else:
@@ -155,7 +155,7 @@ def delete(
         raise InvalidArgument("give either KEY or --prefix PREFIX")
     version = _with_client(target, lambda db: db.delete(os.fsencode(key), consistency=consistency))
     if not version:
-        return _not_there(key)
+        return _not_found(key)
     _print_done({"key": key, "removed_version": version}, format)
     return exit_codes.OK
 
@@ -180,7 +180,7 @@ def cas(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> int:
-    """Set KEY to VALUE only if it still holds what is expected; exit code 5, and no change, when it doesn't.
+    """Compare and set: if KEY is as expected, set it to VALUE. Otherwise change nothing and exit with code 5.
 
     Parameters
     ----------
@@ -232,7 +232,7 @@ def incr(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Add to the number in KEY (0 when it isn't there) and print the sum.
+    """Increment the number in KEY and print the result. A missing key counts as 0.
 
     Parameters
     ----------
@@ -274,7 +274,7 @@ def list_(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Print keys and values in the order of their bytes.
+    """List keys and values in byte order of the keys.
 
     Parameters
     ----------
@@ -377,7 +377,7 @@ def _value(value: str | None, file: Path | None) -> bytes:
     return content
 
 
-def _not_there(key: str) -> int:
+def _not_found(key: str) -> int:
     say(f"aegis: key {key!r} is not there")
     return exit_codes.NOT_FOUND
 

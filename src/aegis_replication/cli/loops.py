@@ -14,9 +14,9 @@ Result = TypeVar("Result")
 
 
 def run(main: Coroutine[Any, Any, Result], loop: str = "asyncio", *, handles_signals: bool = False) -> Result:
-    """Run `main` to its end on "uvloop", on "asyncio", or on uvloop if it is installed ("auto").
+    """Run `main` on "uvloop", on "asyncio", or on uvloop if it is installed ("auto").
 
-    SIGTERM ends it as Ctrl-C does, unless it sees to its signals itself.
+    Unless `handles_signals` is set, SIGTERM interrupts `main` as Ctrl-C does.
     """
     try:
         factory = loop_factory(loop)

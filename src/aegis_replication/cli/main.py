@@ -34,7 +34,7 @@ TOO_MANY_FILES = "this process may not open more files: raise the limit (ulimit 
 
 _DEBUG = "--debug"
 
-# Read only when its command is used: `aegis --help` and `aegis version` stay quick.
+# The modules are imported lazily, so that `aegis --help` and `aegis version` start quickly.
 _COMMANDS = {
     "demo": ("demo:app", "A cluster on this machine, to play with or as a proof (--check)."),
     "node": ("node:app", "Run a node; see and change who the members are."),
@@ -180,10 +180,10 @@ def _failed(error: BaseException, debug: bool) -> int:
     if isinstance(error, OSError) and error.filename and error.strerror and not isinstance(error, AegisError):
         return _say(f"aegis: {os.fsdecode(error.filename)}: {error.strerror}: {cure_of(error)}", exit_codes.ERROR)
     if isinstance(error, AegisError | OSError | UnicodeError):
-        return _say(f"aegis: {error}", exit_codes.ending_of(error), *getattr(error, "__notes__", ()))
+        return _say(f"aegis: {error}", exit_codes.exit_code_of(error), *getattr(error, "__notes__", ()))
     return _say(
         f"aegis: this is a bug of ours ({type(error).__name__}: {error}); --debug shows where",
-        exit_codes.ending_of(error),
+        exit_codes.exit_code_of(error),
     )
 
 

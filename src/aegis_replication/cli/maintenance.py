@@ -12,7 +12,7 @@ from aegis_replication.cli.loops import run
 from aegis_replication.cli.members import print_members
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import report, say
-from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
+from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
 from aegis_replication.cli.shard_output import named_shards, print_steps
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
@@ -29,8 +29,10 @@ resume_app = App(name="resume", help_epilogue=examples("aegis node resume n2"))
 
 
 @drain_app.default
-def drain(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Let other nodes lead all that NODE leads, before it is stopped for a while. It keeps its data.
+def drain(
+    node: str, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
+) -> None:
+    """Transfer all leadership away from NODE before maintenance. The node keeps its data.
 
     With shards it stays drained until `aegis node resume`, also over restarts. Without, it hands over once.
 
@@ -48,12 +50,12 @@ def drain(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, for
     )
 
     async def with_shards(db: Client) -> None:
-        held = [row for row in (await carry_out(db, order, manner, format.output)).shards if node in row.copies]
+        held = [row for row in (await execute(db, order, options, format.output)).shards if node in row.copies]
         if needed := [row.id for row in held if 2 * (len(row.copies) - 1) <= len(row.voters)]:
             say(f"aegis: if {node} is stopped now, {named_shards(needed)} will have no majority: see aegis shard map")
 
     async def without_shards(db: Client) -> str:
-        if manner.dry_run:
+        if options.dry_run:
             return f"{node} would hand over if it leads; nothing was changed (--dry-run)"
         return f"{await Cluster(db).drain(node)} leads. In a cluster without shards {node} may be elected again"
 
@@ -61,7 +63,9 @@ def drain(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, for
 
 
 @decommission_app.default
-def decommission(node: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
+def decommission(
+    node: str, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
+) -> None:
     """Move all replicas of NODE to other nodes, then remove it from the cluster. It may be dead.
 
     Until it is removed, `aegis node resume` calls that off. Without shards this is `aegis node remove`.
@@ -81,17 +85,17 @@ def decommission(node: str, /, *, manner: Manner = MANNER, target: Target = TARG
     )
 
     async def without_shards(db: Client) -> str:
-        if manner.dry_run:
+        if options.dry_run:
             return f"{node} would be removed, unless no majority were left; nothing was changed (--dry-run)"
         await db.remove_node(node)
         return order.done
 
-    run(_by_kind(node, lambda db: carry_out(db, order, manner, format.output), without_shards, target, format))
+    run(_by_kind(node, lambda db: execute(db, order, options, format.output), without_shards, target, format))
 
 
 @resume_app.default
 def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Let a drained node lead again, or call off its decommissioning.
+    """Let a drained node lead again, or cancel its decommissioning.
 
     It gets its share back by auto_rebalance, or else by `aegis shard rebalance`.
 

@@ -1,4 +1,4 @@
-"""The commands that list and change the members of a cluster. Each may be repeated."""
+"""The commands that list and change the members of a cluster. All are idempotent."""
 
 from collections.abc import Awaitable, Callable
 from typing import Annotated
@@ -45,7 +45,7 @@ replace_app = _app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 
 @list_app.default
 def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Who the members are, how far each is, and who leads, as the leader sees it."""
+    """List the members with their roles and replication lag, as the leader sees them."""
     members = _with_client(target, lambda db, _: db.members())
     print_members(members, format)
     if members.pending:
@@ -95,7 +95,7 @@ def add(
 
 @remove_app.default
 def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Remove a node from the members; then stop it. The leader hands over first. Refused if no majority would be left.
+    """Remove a member; stop its process afterwards. Refused if no majority would remain.
 
     Parameters
     ----------
@@ -139,7 +139,7 @@ def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
 
 @replace_app.default
 def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Put a new node in the place of a voter, in one change, once it has caught up. The old one may be dead.
+    """Replace a voter with a new node in one change, once the new node has caught up. The old one may be down.
 
     Start the new one first, with an empty data directory and --join. What is so already stays as it is.
 

@@ -217,7 +217,7 @@ def start(
 async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     loop = asyncio.get_running_loop()
     signals = NodeSignals()
-    tell = _teller(settings, lines)
+    tell = _make_reporter(settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
     token_file = settings.node.join_token_file
@@ -296,7 +296,7 @@ async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[
 
 
 async def _join(node: Node, settings: NodeConfig, token: str) -> None:
-    """Become a member if `--join` is given. Raises only an error that waiting can't mend."""
+    """Join the cluster if `--join` is given. Raises only errors that a retry can't fix."""
     if settings.cluster.join:
         await join_cluster(
             node,
@@ -309,7 +309,7 @@ async def _join(node: Node, settings: NodeConfig, token: str) -> None:
     await asyncio.Event().wait()
 
 
-def _teller(settings: NodeConfig, lines: LineWriter) -> Callable[..., None]:
+def _make_reporter(settings: NodeConfig, lines: LineWriter) -> Callable[..., None]:
     """Return the function that reports `text` about `node`: as a plain line, or as a log record where logs are JSON."""
 
     def as_line(node: str, text: str, *, level: int = logging.INFO) -> None:

@@ -1,4 +1,4 @@
-"""The options that many commands share, and the check that whole numbers are whole."""
+"""Shared command options, and the validation of integer arguments."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -14,12 +14,12 @@ COMMON = Group("Common options", sort_key=90)
 @Parameter(name="*", group=COMMON)
 @dataclass(frozen=True)
 class Format:
-    """How to print."""
+    """The output options."""
 
     output: Annotated[
         Literal["table", "json", "jsonl"], Parameter(name=["--output", "-o"], env_var="AEGIS_OUTPUT", negative=())
     ] = "table"
-    """How to print: for people, one JSON value, or one JSON object a line."""
+    """Output format: a table, one JSON value, or one JSON object per line."""
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

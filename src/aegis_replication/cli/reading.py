@@ -14,7 +14,7 @@ from aegis_replication.cli.output import say
 from aegis_replication.errors import AegisError
 
 FORMS: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}
-"""What a file holds, by the end of its name."""
+"""The file format for each extension."""
 
 _FIELDS: Final = ("key", "key_base64", "value", "value_base64")
 _DELIMITERS: Final = ",;\t|"
@@ -29,7 +29,7 @@ _LINES_ABOVE_MAX: Final = 20
 # How Excel is told the delimiter; the names of the columns show it as well.
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=.?"?', re.IGNORECASE)  # a tab is stripped off
 _NAMES_SHOWN: Final = 8
-_ENCODING_CURE: Final = (
+_ENCODING_HINT: Final = (
     "save the file as UTF-8, or name its encoding, such as --encoding cp1252; bytes that are no text go into "
     "key_base64 and value_base64"
 )
@@ -58,7 +58,7 @@ def read_lines(
     `tell` is called with what was left out: fields that aren't imported, and a title above the columns.
     """
     lines = text_lines(
-        source, name, "CSV" if form == "csv" else "JSON", BadLine, encoding=encoding, cure=_ENCODING_CURE
+        source, name, "CSV" if form == "csv" else "JSON", BadLine, encoding=encoding, cure=_ENCODING_HINT
     )
     return _read_csv(lines, name, from_line, tell) if form == "csv" else _read_jsonl(lines, name, from_line, tell)
 
@@ -79,9 +79,9 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell
         try:
             fields = decode(text)
         except (msgspec.DecodeError, RecursionError) as error:
-            raise BadLine(f"{where}: not JSON ({error}): {shortened(text.strip())}: {_json_cure(text)}") from None
+            raise BadLine(f"{where}: not JSON ({error}): {shortened(text.strip())}: {_json_hint(text)}") from None
         if not isinstance(fields, dict):
-            raise BadLine(f'{where}: not an object {{"key": "...", "value": "..."}}: {_json_cure(text)}')
+            raise BadLine(f'{where}: not an object {{"key": "...", "value": "..."}}: {_json_hint(text)}')
         if names != (names := list(fields)):  # most lines have the names of the line before
             places = _places(names, where)
             if others := [each for each in _others(names, places) if each not in told]:
@@ -94,7 +94,7 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell
         yield Line(number, key, value, read_bytes)
 
 
-def _json_cure(text: str) -> str:
+def _json_hint(text: str) -> str:
     """Return what to do about a line that is no JSON object."""
     match text.lstrip()[0]:
         case "[":

@@ -1,4 +1,4 @@
-"""The command `aegis cluster recover`: compare the survivors of a lost majority, and go on with them."""
+"""The command `aegis cluster recover`: compare the survivors of a lost majority, and recover from them."""
 
 import time
 from pathlib import Path
@@ -35,7 +35,7 @@ Flag = Annotated[bool, Parameter(negative=())]
 def recover(
     *directories: Path, unsafe: Flag = False, abandon: str = "", yes: Flag = False, format: Format = FORMAT
 ) -> None:
-    """Make one survivor the only voter, when a majority of the voters is lost for good. May lose acknowledged writes.
+    """After the permanent loss of a majority, make one survivor the only voter. May lose acknowledged writes.
 
     Without --unsafe it changes nothing and shows what each directory knows: take the one with the highest last term,
     then index. Nodes must not run on them.

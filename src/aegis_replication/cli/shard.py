@@ -1,4 +1,4 @@
-"""The commands of `aegis shard`: see where shards and keys are, move and split them, and set what happens by itself."""
+"""The commands of `aegis shard`: inspect, move, split and rebalance shards, and set their policy."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from aegis_replication._core.protocol.management import Describe, MoveReplica, R
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
-from aegis_replication.cli.shard_orders import MANNER, Manner, Order, carry_out
+from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
@@ -40,7 +40,7 @@ _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**1
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
 def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Draw which nodes hold each shard, who leads it, how large it is, and what moves."""
+    """Show each shard's replicas, leader and size, and the moves in progress."""
     print_map(_with_shards(target, lambda db: db.manage(Describe())), format.output)
 
 
@@ -65,7 +65,14 @@ def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None
 
 @app.command(help_epilogue=examples("aegis shard move 7 n1 n4", "aegis shard move 7 n1 n4 --dry-run"))
 def move(
-    shard: int, old: str, new: str, /, *, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT
+    shard: int,
+    old: str,
+    new: str,
+    /,
+    *,
+    options: WaitOptions = WAIT_OPTIONS,
+    target: Target = TARGET,
+    format: Format = FORMAT,
 ) -> None:
     """Move the replica of SHARD from the node OLD to the node NEW. Reads and writes go on meanwhile.
 
@@ -87,7 +94,7 @@ def move(
         doing=f"moving shard {shard}",
         done=f"shard {shard} is on {new}, and not on {old}",
     )
-    if _with_shards(target, lambda db: carry_out(db, order, manner, format.output)).sharding.auto_rebalance:
+    if _with_shards(target, lambda db: execute(db, order, options, format.output)).sharding.auto_rebalance:
         say(
             "aegis: auto_rebalance is on, and may even this out with another move. To place replicas by hand:  "
             "aegis shard policy --auto-rebalance off"
@@ -96,9 +103,15 @@ def move(
 
 @app.command(help_epilogue=examples("aegis shard split 7", "aegis shard split 7 --at user/500"))
 def split(
-    shard: int, /, *, at: str | None = None, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT
+    shard: int,
+    /,
+    *,
+    at: str | None = None,
+    options: WaitOptions = WAIT_OPTIONS,
+    target: Target = TARGET,
+    format: Format = FORMAT,
 ) -> None:
-    """Split SHARD in two. Its reads and writes wait for a moment. Shards can't be joined again.
+    """Split SHARD in two. Its reads and writes pause briefly. Shards can't be merged.
 
     Parameters
     ----------
@@ -121,16 +134,16 @@ def split(
             done=f"shard {shard} is split {where}: see aegis shard map",
             forecast=f"shard {shard} would split {where}",
         )
-        await carry_out(db, order, manner, format.output)
+        await execute(db, order, options, format.output)
 
     _with_shards(target, split_shard)
 
 
 @app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))
-def rebalance(*, manner: Manner = MANNER, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Move replicas and leaders until each node has its share, also where auto_rebalance is off.
+def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Balance replicas and leaders across the nodes, even if auto_rebalance is off.
 
-    While a node is silent and doesn't count as lost yet, that is waited for.
+    If a node is unreachable, rebalancing waits until it returns or is declared lost.
     """
     order = Order(
         Rebalance(),
@@ -139,7 +152,7 @@ def rebalance(*, manner: Manner = MANNER, target: Target = TARGET, format: Forma
         doing="rebalancing",
         done="replicas and leaders are balanced",
     )
-    _with_shards(target, lambda db: carry_out(db, order, manner, format.output))
+    _with_shards(target, lambda db: execute(db, order, options, format.output))
 
 
 @app.command(

@@ -23,20 +23,20 @@ _GOES_ON = "it goes on by itself: see aegis shard map"
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Manner:
-    """Whether a request is carried out, and for how long the command waits for that."""
+class WaitOptions:
+    """The options for dry runs and for waiting on a request."""
 
     dry_run: Annotated[bool, Parameter(negative=())] = False
     """Print what would move and why, and change nothing."""
 
     wait: Annotated[bool, Parameter(negative="--no-wait")] = True
-    """Wait until it is done; it goes on by itself in any case."""
+    """Wait for completion. Either way, the operation continues in the background."""
 
     within: float = 3600.0
-    """Seconds to wait at most; then the exit code is 6."""
+    """Maximum wait in seconds. On timeout, the exit code is 6."""
 
 
-MANNER = Manner()
+WAIT_OPTIONS = WaitOptions()
 
 
 @dataclass(frozen=True)
@@ -52,28 +52,28 @@ class Order:
     forecast: str = ""  # the sentence of a dry run; "": how much would move
 
 
-async def carry_out(db: Client, order: Order, manner: Manner, output: str) -> ShardOverview:
-    """Send the request, wait as `manner` says, print the outcome, and return the last overview.
+async def execute(db: Client, order: Order, options: WaitOptions, output: str) -> ShardOverview:
+    """Send the request, wait as `options` says, print the outcome, and return the last overview.
 
     Raises UnderWay if the request was accepted and its end wasn't seen.
     """
-    if not 0 < manner.within < 1e6:
-        raise InvalidArgument(f"--within {manner.within:g} is not a time in seconds: give 1 to 999999")
+    if not 0 < options.within < 1e6:
+        raise InvalidArgument(f"--within {options.within:g} is not a time in seconds: give 1 to 999999")
     # A dry run comes first in any case: so a cluster that doesn't answer is given up after --timeout, not --within.
     overview = await db.manage(replace(order.request, is_dry_run=True))
-    if manner.dry_run:
+    if options.dry_run:
         print_steps(overview, output)
         say(f"aegis: {order.forecast or _forecast(overview)}; nothing was changed (--dry-run)")
         say_notes(overview)
         return overview
     if order.undo:
         say(f"aegis: {order.doing}; to call it off:  {order.undo}")
-    if manner.wait:
-        overview, outcome = await _follow(db, order, manner.within), order.done
+    if options.wait:
+        overview, outcome = await _follow(db, order, options.within), order.done
     else:
         overview, outcome = await db.manage(order.request), f"{order.doing} has begun, and {_GOES_ON}"
         say_notes(overview)
-    if output != "table" or not manner.wait:
+    if output != "table" or not options.wait:
         with report(outcome):
             print_steps(overview, output)
     say(f"aegis: {outcome}")

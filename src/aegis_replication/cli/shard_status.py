@@ -10,26 +10,26 @@ from aegis_replication.cli.shard_output import named_shards
 Status = Mapping[str, Any]
 
 
-def shard_figures(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
+def shard_metrics(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
     """Yield for each node its state, how many shards it holds and leads, and how many entries they lag in all."""
     leaders = _leaders(nodes)
     states = {row.node: _state(row) for row in overview.nodes} if overview else {}
     for node in nodes:
         replicas = _replicas(node)
         lags = (leaders.get(shard, each)["last_index"] - each["applied_index"] for shard, each in replicas.items())
-        figures = {
+        metrics = {
             "replicas": len(replicas),
             "leads": sum(each["role"] == "leader" for each in replicas.values()),
             "shard_lag_entries": sum(max(lag, 0) for lag in lags),
         }
-        yield {"state": states.get(node["node"]), **(dict.fromkeys(figures) if "error" in node else figures)}
+        yield {"state": states.get(node["node"]), **(dict.fromkeys(metrics) if "error" in node else metrics)}
 
 
-def shard_troubles(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[str]:
-    """Yield a sentence for each kind of trouble with shards. Without `overview`, only the nodes' own words count."""
+def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[str]:
+    """Yield a message for each kind of shard problem. Without `overview`, only the nodes' reports are used."""
     leaders, rows = _leaders(nodes), overview.shards if overview else ()
     known = {row.id for row in rows}.union(*map(_replicas, nodes))
-    # A hand-over may fall between two questions, so a shard has no leader only if both sources say so.
+    # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
     if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
         yield f"no node leads {named_shards(leaderless)}: calls for their keys wait; start the nodes that are down"
     if overview is None:
@@ -57,11 +57,11 @@ def _state(row: NodeRow) -> str:
 
 
 def _replicas(node: Status) -> dict[GroupId, Status]:
-    """Return what a node says of each of its shards."""
+    """Return a node's status for each of its shards."""
     return {int(group): replica for group, replica in node.get("groups", {}).items() if int(group) >= FIRST_SHARD}
 
 
 def _leaders(nodes: Sequence[Status]) -> dict[GroupId, Status]:
-    """Return for each shard that has a leader what the leader of the highest term says of it."""
+    """Return each shard's status as reported by its leader with the highest term."""
     claims = [(shard, each) for node in nodes for shard, each in _replicas(node).items() if each["role"] == "leader"]
     return dict(sorted(claims, key=lambda claim: claim[1]["term"]))

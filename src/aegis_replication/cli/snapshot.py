@@ -39,7 +39,7 @@ app.command("aegis_replication.cli.backup:restore_app", name="restore", help="Th
 
 @app.command(name="list", help_epilogue=examples("aegis snapshot list ./n1"))
 def list_(directory: Path, /, *, format: Format = FORMAT) -> None:
-    """Print which snapshots there are, and up to where each one goes.
+    """List a node's snapshots with the last log index of each.
 
     Parameters
     ----------
@@ -68,7 +68,7 @@ def list_(directory: Path, /, *, format: Format = FORMAT) -> None:
     )
 )
 def dump(path: Path, /, *, format: Format = FORMAT) -> None:
-    """Print the keys and values of a snapshot, every piece verified. What the log holds after it is not in it.
+    """Verify a snapshot and print its keys and values. Later log entries are not applied.
 
     Parameters
     ----------
@@ -92,7 +92,7 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
 
 @app.command(help_epilogue=examples("aegis snapshot inspect orders.backup", "aegis snapshot inspect ./n1 -o json"))
 def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
-    """Print what is in a backup or snapshot, every piece verified; exit code 1 when it is damaged.
+    """Verify a backup or snapshot and print a summary. If it is damaged, the exit code is 1.
 
     Parameters
     ----------
@@ -147,7 +147,7 @@ def _open(path: Path) -> SnapshotReader:
 def _facts(
     path: Path | str, group: int, meta: SnapshotMeta, pieces: Iterator[bytes], piece_count: int
 ) -> dict[str, Any]:
-    """Return what all kinds of snapshots have. Reads all of it."""
+    """Read a whole snapshot, and return the summary fields common to snapshots and backups."""
     configuration = decode_configuration(meta.configuration)
     first = next(pieces, b"")
     machine, sessions = machine_of(first)

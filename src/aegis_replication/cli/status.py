@@ -1,4 +1,4 @@
-"""The command `aegis status`: who leads, who lags, how fast the disks are, and what is wrong."""
+"""The command `aegis status`: roles, replication lag, disk latency and health problems."""
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -15,7 +15,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
 from aegis_replication.cli.shard_output import headline, overview_record, say_notes
-from aegis_replication.cli.shard_status import shard_figures, shard_troubles
+from aegis_replication.cli.shard_status import shard_metrics, shard_problems
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import AegisError, Unauthenticated, Unavailable
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, minor_version
@@ -55,10 +55,10 @@ _TITLES = {
 
 @app.default
 def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Who leads, who lags, how fast the disks are; exit code 7 when something is wrong.
+    """Show each node's role, replication lag and disk latency. If the cluster is unhealthy, the exit code is 7.
 
-    Such as: there is no leader, a node doesn't follow it, replicas hold different states, or a shard has too few
-    copies.
+    Problems include a missing leader, a node that doesn't follow the leader, diverged replicas, and under-replicated
+    shards.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a trouble of each node
     nodes = ask_all(
@@ -76,18 +76,18 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     nodes, locked_out = _by_leader(nodes, leader)
     rows = [node_row(node) for node in nodes]
     _measure_lag(rows, leader)
-    troubles = _troubles(nodes, rows, leader, locked_out)
+    problems = _problems(nodes, rows, leader, locked_out)
     is_sharded, overview = any(str(CATALOG_GROUP) in node.get("groups", ()) for node in nodes), None
     if is_sharded:
         try:
             overview = _overview(nodes, leader, target)
         except (AegisError, OSError) as error:
-            troubles.append(f"copies and moves of shards are unknown: {error}")
-        rows = [row | figures for row, figures in zip(rows, shard_figures(nodes, overview), strict=True)]
-        troubles += shard_troubles(nodes, overview)
+            problems.append(f"copies and moves of shards are unknown: {error}")
+        rows = [row | metrics for row, metrics in zip(rows, shard_metrics(nodes, overview), strict=True)]
+        problems += shard_problems(nodes, overview)
     if format.output == "json":
         shards = {"shards": overview_record(overview) if overview else None} if is_sharded else {}
-        print_json(summary(leader, troubles, rows) | shards)
+        print_json(summary(leader, problems, rows) | shards)
     else:
         print_rows(rows, format.output, columns=_SHARDED_COLUMNS if is_sharded else _COLUMNS, titles=_TITLES)
         if overview and format.output == "table":
@@ -98,9 +98,9 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
             say(f"aegis: {note}")
         for note in filter(None, (_held_back(rows), "" if is_sharded else _mixed_python(rows))):
             say(f"aegis: {note}")
-    for trouble in troubles:
-        say(f"aegis: {trouble}")
-    return exit_codes.UNHEALTHY if troubles else exit_codes.OK
+    for problem in problems:
+        say(f"aegis: {problem}")
+    return exit_codes.UNHEALTHY if problems else exit_codes.OK
 
 
 def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -> ShardOverview:
@@ -113,24 +113,24 @@ def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -
     )
 
 
-def _troubles(
+def _problems(
     nodes: list[dict[str, Any]], rows: list[dict[str, Any]], leader: str | None, locked_out: list[str]
 ) -> list[str]:
     """Return a sentence for each thing that is wrong with a node, one of its replicas, or the home group."""
-    troubles = [_silence(row) for row in rows if row["error"]]
-    troubles += [f"{row['node']}: {row['founding']}" for row in rows if row["founding"]]
-    troubles += [f"{row['node']}: {row['repair']}" for row in rows if row["repair"]]
-    troubles += [f"{row['node']}: {row['disk_full']}" for row in rows if row["disk_full"]]
-    troubles += dict.fromkeys(row["states_differ"] for row in rows if row["states_differ"])
-    troubles += [f"{node} is a voter, and its own directory doesn't say so: see aegis node list" for node in locked_out]
+    problems = [_unreachable_message(row) for row in rows if row["error"]]
+    problems += [f"{row['node']}: {row['founding']}" for row in rows if row["founding"]]
+    problems += [f"{row['node']}: {row['repair']}" for row in rows if row["repair"]]
+    problems += [f"{row['node']}: {row['disk_full']}" for row in rows if row["disk_full"]]
+    problems += dict.fromkeys(row["states_differ"] for row in rows if row["states_differ"])
+    problems += [f"{node} is a voter, and its own directory doesn't say so: see aegis node list" for node in locked_out]
     if leader is None:
-        troubles.append("no node leads with a majority")
-        troubles += [
+        problems.append("no node leads with a majority")
+        problems += [
             f"{row['node']} is refused by {by}: {why}" for row in rows for by, why in row["refused_by"].items()
         ]
     else:
-        troubles += _apart(nodes, leader, locked_out)
-    return troubles
+        problems += _follower_problems(nodes, leader, locked_out)
+    return problems
 
 
 def _by_leader(nodes: list[dict[str, Any]], leader: str | None) -> tuple[list[dict[str, Any]], list[str]]:
@@ -156,7 +156,7 @@ def _measure_lag(rows: list[dict[str, Any]], leader: str | None) -> None:
             row["lag_entries"] = max(0, last - row["applied_index"])
 
 
-def _apart(nodes: list[dict[str, Any]], leader: str, locked_out: list[str]) -> list[str]:
+def _follower_problems(nodes: list[dict[str, Any]], leader: str, locked_out: list[str]) -> list[str]:
     """Return a sentence for each node that answers and doesn't follow the leader, or leads a cluster of its own."""
     own = next(home_of(node) for node in nodes if node["node"] == leader)
     members = _members_of(own)
@@ -192,7 +192,7 @@ def ask_all(
     kind: TransportKind = "tcp",
     login: Login | None = None,
 ) -> list[dict[str, Any]]:
-    """Return what every node says of itself: those at `addresses`, and those that they know of.
+    """Return the status of the nodes at `addresses` and of all nodes discovered through them.
 
     A node that doesn't answer is {"node": name or "?", "address": ..., "error": why}.
     """
@@ -273,7 +273,7 @@ def _mixed_python(rows: list[dict[str, Any]]) -> str:
     return f"a replicated class runs on several versions of Python ({named}): {MIXED_PYTHON}"
 
 
-def _silence(row: dict[str, Any]) -> str:
+def _unreachable_message(row: dict[str, Any]) -> str:
     """Return why a node gave no answer, with its address once."""
     address, error = row["address"], row["error"]
     return f"{_named(row)}: {error}" if address == "?" or address in error else f"{_named(row)} at {address}: {error}"

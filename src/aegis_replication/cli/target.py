@@ -21,7 +21,7 @@ DEFAULT_ENDPOINTS = "127.0.0.1:7480"
 @Parameter(name="*", group=COMMON)
 @dataclass(frozen=True)
 class Target:
-    """Which cluster, and for how long to try."""
+    """The connection options: endpoints, timeout and credentials."""
 
     endpoints: Annotated[str, Parameter(env_var="AEGIS_ENDPOINTS")] = DEFAULT_ENDPOINTS
     """Client addresses of some nodes, host:port with commas between; the leader is found from there.
@@ -29,10 +29,10 @@ class Target:
     For gRPC, begin with grpc://. A running `aegis demo` that has the default address is found with all its nodes."""
 
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
-    """The cluster's name: nodes of another one are refused. Any, if not given."""
+    """The expected cluster name; nodes of other clusters are rejected. Default: any cluster."""
 
     timeout: Annotated[float, Parameter(env_var="AEGIS_TIMEOUT")] = 5.0
-    """Seconds until a request is given up."""
+    """Request timeout in seconds."""
 
     tls_cert: Annotated[str, Parameter(env_var="AEGIS_TLS_CERT", show_default=False)] = ""
     """Connect with TLS and show this certificate, such as certs/alice.crt."""

@@ -54,7 +54,7 @@ def import_file(
     in_flight: int = 256,
     target: Target = TARGET,
 ) -> None:
-    """Put every line of FILE; when it ends, all of them are on the disks of a majority.
+    """Import the keys and values in FILE. On success, all of them are on the disks of a majority.
 
     JSON lines: {"key": "...", "value": "..."}; bytes that aren't text as "key_base64", "value_base64"; other fields are
     left out. CSV: the first line names the columns, the same four names, with commas, semicolons, tabs or | between.
@@ -94,7 +94,7 @@ def import_file(
 
 
 class _Import:
-    """Puts line after line, many under way at once, and knows up to where every line was acknowledged."""
+    """Writes lines concurrently, and tracks the first line that is not yet acknowledged."""
 
     def __init__(self, lines: ReadAhead[Line], name: str, shown: Progress, total_bytes: int) -> None:
         self._lines, self._name, self._shown, self._total_bytes = lines, name, shown, total_bytes
@@ -118,13 +118,13 @@ class _Import:
             if self._bad:
                 raise self._bad[min(self._bad)]
         except BaseExceptionGroup as group:
-            self._say_where_to_go_on("before it stopped:")
+            self._print_resume_hint("before it stopped:")
             raise group.exceptions[0] from None
         except BadLine:
-            self._say_where_to_go_on("before the line below: mend it, then")
+            self._print_resume_hint("before the line below: mend it, then")
             raise
         except (KeyboardInterrupt, asyncio.CancelledError):
-            self._say_where_to_go_on("before the interruption:")
+            self._print_resume_hint("before the interruption:")
             raise
         finally:
             self._lines.stop()
@@ -162,7 +162,7 @@ class _Import:
             del self._waiting[line.number]
             self._count += 1
 
-    def _say_where_to_go_on(self, when: str) -> None:
+    def _print_resume_hint(self, when: str) -> None:
         """Name the first line that may not have been put, if a line before it was."""
         if self._count:
             line = next(iter(self._waiting), self._taken + 1)

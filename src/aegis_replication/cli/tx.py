@@ -1,4 +1,4 @@
-"""The commands of `aegis tx`: see the unsettled transactions of a sharded cluster, and settle one."""
+"""The commands of `aegis tx`: inspect and resolve the pending transactions of a sharded cluster."""
 
 from typing import Any
 
@@ -36,7 +36,7 @@ def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 
 @app.command(help_epilogue=examples("aegis tx show ID"))
 def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Print the state of one transaction, the shard that decides it, and the first keys that it has locked.
+    """Print a transaction's state, its primary shard, and its first locked keys.
 
     Parameters
     ----------
@@ -53,7 +53,7 @@ def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int
 
 @app.command(help_epilogue=examples("aegis tx resolve ID"))
 def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Settle a transaction now: complete it if it is committed, else abort it. Safe beside a client that still runs.
+    """Resolve a transaction: if it is committed, complete it; otherwise abort it. Safe while its client is running.
 
     Parameters
     ----------
@@ -70,13 +70,13 @@ def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> 
 
 
 async def _find(target: Target, only: str | None) -> UnsettledTransactions:
-    """Return the cluster's unsettled transactions, or `only` one."""
+    """Return the cluster's unresolved transactions, or `only` one."""
     async with target.connect() as db:
         return await db.unsettled_transactions(only)
 
 
 async def _resolve(target: Target, id: str) -> bool | None:
-    """Settle a transaction, and return whether it is committed; None if it was settled already."""
+    """Resolve a transaction, and return whether it committed; None if it was already resolved."""
     async with target.connect() as db:
         return await db.resolve_transaction(id)
 

@@ -1,4 +1,4 @@
-"""The command `aegis verify`: run real nodes under faults and judge their answers, or judge a recorded history."""
+"""The command `aegis verify`: check node processes under injected faults, or check a recorded history."""
 
 import os
 import tempfile
@@ -56,7 +56,7 @@ def verify(
     quiet: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> int:
-    """Start nodes, let clients work while faults strike, heal, and look for one order that explains every answer.
+    """Start local nodes, inject faults under client load, heal the cluster, and check the results for consistency.
 
     The exit code is 0 only if there is one and all nodes became level again; 1 also when that can't be decided.
 
@@ -117,10 +117,10 @@ def verify(
         _check_writable(history)
     with _directory(data) as directory:
         report, recorded = run(run_verify(plan, directory, _ignore if quiet else say), "auto")
-    figures = msgspec.to_builtins(report)
+    metrics = msgspec.to_builtins(report)
     if report.is_good:
-        del figures["why"]
-    print_record(figures if format.output != "table" else _for_people(figures), format.output)
+        del metrics["why"]
+    print_record(metrics if format.output != "table" else _table_record(metrics), format.output)
     if not report.is_good:
         verdict = _verdict(report.linearizable) if isinstance(report, VerifyReport) else "not good"
         say(f"aegis: {verdict}: {report.why}")
@@ -165,8 +165,8 @@ def _verdict(linearizable: bool | None) -> str:
     return "linearizable, but not live" if linearizable else "not linearizable"
 
 
-def _for_people(figures: dict[str, Any]) -> dict[str, Any]:
-    told = {**figures, "faults": ", ".join(f"{kind} {count}" for kind, count in figures["faults"].items())}
+def _table_record(metrics: dict[str, Any]) -> dict[str, Any]:
+    told = {**metrics, "faults": ", ".join(f"{kind} {count}" for kind, count in metrics["faults"].items())}
     if "longest_stall_faults" in told:
         told["longest_stall_faults"] = ", ".join(told["longest_stall_faults"]) or "none"
     return told

@@ -10,7 +10,7 @@ app = App(name="version", help_epilogue=examples("aegis version", "aegis version
 
 @app.default
 def version(*, format: Format = FORMAT) -> None:
-    """Print versions: aegis, Python, and the parts that matter in a report of trouble."""
+    """Print the versions of aegis, Python and the dependencies that matter in a bug report."""
     from aegis_replication._server.observability.versions import PARTS, versions
 
     record = versions()

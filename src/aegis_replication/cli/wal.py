@@ -1,4 +1,4 @@
-"""The commands of `aegis wal`: print and check the log of a stopped node, and set a damaged one aside."""
+"""The commands of `aegis wal`: print, verify or quarantine the log of a stopped node."""
 
 import contextlib
 import time
@@ -94,7 +94,7 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
 
 @app.command(name="set-aside", help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
 def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
-    """Keep a directory that can't be repaired aside, so that its node comes back empty and is added anew.
+    """Quarantine a damaged data directory, so that its node can rejoin the cluster empty.
 
     For a node that refuses to start since its log or its identity is damaged beyond repair, and only while a majority
     of the others is well: what no other node holds is lost with it. Nothing is deleted. After a crash, call it again.

@@ -250,7 +250,7 @@ def test_words_after_two_dashes_are_values(aegis):
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
 )
 def test_each_kind_of_error_has_its_exit_code(error, code):
-    assert exit_codes.ending_of(error) == code
+    assert exit_codes.exit_code_of(error) == code
 
 
 @pytest.mark.parametrize(

@@ -1,1 +1,1 @@
-"""How fast is it? Three durable nodes on a real disk, loaded by a process that speaks the wire protocol itself."""
+"""Benchmarks of node processes with durable storage: throughput, latency, failover and the cost of shards."""

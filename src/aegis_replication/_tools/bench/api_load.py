@@ -1,7 +1,7 @@
-"""How fast is the client library? Closed-loop tasks over one real client: what a program of users would see.
+"""A closed-loop load generator that uses the client library.
 
-Run as `python -m aegis_replication._tools.bench.api_load` with a msgpack LoadPlan on standard input; it prints a
-msgpack LoadResult, as the generator that speaks the wire itself does.
+Run as `python -m aegis_replication._tools.bench.api_load`. Like `load`, it reads a msgpack LoadPlan from standard input
+and prints a msgpack LoadResult.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How long is nobody served when the leader is gone? A fault, the next acknowledged write, recovery; and again."""
+"""The failover benchmark: measure the time from a leader's failure to the next acknowledged write."""
 
 import asyncio
 import os
@@ -26,7 +26,7 @@ from aegis_replication.transport.kinds import TransportKind
 How: TypeAlias = Literal["kill", "stop", "blackhole"]
 
 WRITE_SECONDS: Final = 30.0
-LEVEL_SECONDS: Final = 60.0
+CATCH_UP_SECONDS: Final = 60.0
 _PAUSE_SECONDS: Final = 0.005  # of a writer between two writes: a steady stream, far from saturation
 _CALM_SECONDS: Final = 0.5  # at the most, between level and the next fault: it meets any phase of the heartbeat
 _POLL_SECONDS: Final = 0.05
@@ -39,7 +39,7 @@ _SETTINGS: Final = {
 
 
 class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
-    """What `aegis bench failover` is asked to do."""
+    """The options of `aegis bench failover`."""
 
     local: int = 3
     shards: int | None = None  # None: a cluster without shards
@@ -53,7 +53,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
-    """Run all rounds; the figures. Raises AegisError when it can't be run or a round doesn't come back."""
+    """Run all rounds and return the metrics. Raises AegisError if the cluster fails to start or recover."""
     if bench.local < 3:
         raise ConfigError(f"--local {bench.local}: losing the leader needs others that take over: give 3 or more")
     if not 1 <= bench.rounds <= 10_000 or not 1 <= bench.clients <= 100:
@@ -71,7 +71,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         stack.callback(cluster.kill_all)
         proxy: LinkProxy | None = None
         if bench.how == "blackhole":
-            proxy = await _put_between(cluster, stack)
+            proxy = await _start_proxy(cluster, stack)
         say(f"starting {bench.local} nodes in {directory}")
         await asyncio.to_thread(cluster.start)
         await asyncio.to_thread(cluster.wait_leader)
@@ -88,10 +88,10 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             finally:
                 for task in writing:
                     task.cancel()
-    return rounds.figures()
+    return rounds.metrics()
 
 
-async def _put_between(cluster: LocalProcesses, stack: AsyncExitStack) -> LinkProxy:
+async def _start_proxy(cluster: LocalProcesses, stack: AsyncExitStack) -> LinkProxy:
     proxy = LinkProxy({name: node.peer_address for name, node in cluster.nodes.items()})
     await proxy.start()
     stack.push_async_callback(proxy.stop)
@@ -101,14 +101,14 @@ async def _put_between(cluster: LocalProcesses, stack: AsyncExitStack) -> LinkPr
 
 
 def _prefixes(shards: ShardMap | None) -> list[str]:
-    """Return a beginning of keys for each shard: a hash tag."""
+    """Return a key prefix (a hash tag) for each shard."""
     if shards is None:
         return [""]
     return [next(tag for n in count() if shards.shard_for_key(tag := f"{{{n}}}") is shard) for shard in shards]
 
 
 class _Stream:
-    """Writes that go on all the time, and when each shard has answered one that began after a given moment."""
+    """A continuous write load that detects when all shards accept writes again."""
 
     WRITERS = 2  # per connection
 
@@ -120,7 +120,7 @@ class _Stream:
         self.acknowledged = 0
 
     def writers(self) -> list[Any]:
-        """One coroutine per writer, each running until it is cancelled."""
+        """Return one coroutine per writer. Each runs until it is cancelled."""
         return [
             self._write(database, f"w{number}/{which}")
             for number, database in enumerate(self._databases)
@@ -169,7 +169,7 @@ class _Stream:
 
 
 class _Rounds:
-    """The rounds, and what they came to."""
+    """Runs the failover rounds and collects their results."""
 
     def __init__(
         self,
@@ -186,11 +186,11 @@ class _Rounds:
         self.not_needed = 0
 
     async def run(self) -> None:
-        """All of them; each begins with all nodes level and a steady leader."""
+        """Run all rounds. Each starts with a stable leader and all nodes caught up."""
         if self._cluster.sharding is not None:
             await self._run_on_shards()
             return
-        leader, term = await self._level()
+        leader, term = await self._wait_caught_up()
         for number in range(1, self._bench.rounds + 1):
             await asyncio.sleep(self._random.uniform(0.0, _CALM_SECONDS))
             now_leader, now_term = await self._leader()
@@ -201,11 +201,11 @@ class _Rounds:
             self.elections += new_term - term
             self._say(f"  {number:3d}: {leader} gone, {new_leader} acknowledged after {seconds * 1000.0:.0f} ms")
             await self._recover(leader)
-            _, term = await self._level()
+            _, term = await self._wait_caught_up()
             self.not_needed += term - new_term
 
     async def _run_on_shards(self) -> None:
-        """Take the leader of some shard away in each round. Handing shards back to it counts as no election."""
+        """Fail the leader of a random shard in each round. Leadership transfers don't count as elections."""
         cluster = self._cluster
         for number in range(1, self._bench.rounds + 1):
             overview = await asyncio.to_thread(cluster.wait_at_rest)
@@ -221,16 +221,16 @@ class _Rounds:
             self.not_needed += sum(elections.values())
             self._say(f"  {number:3d}: {leader} gone, which led {len(needed)}; all wrote after {seconds * 1000:.0f} ms")
             await self._recover(leader)
-            await self._level()
+            await self._wait_caught_up()
 
     async def _measure(self, leader: NodeId) -> float:
-        """Take `leader` away, and return the seconds until writes are acknowledged again."""
+        """Fail `leader`, and return the seconds until writes are acknowledged again."""
         began = time.monotonic()
-        self._strike(leader)
+        self._inject(leader)
         self.seconds.append(await self._stream.next_answer(began) - began)
         return self.seconds[-1]
 
-    def _strike(self, leader: NodeId) -> None:
+    def _inject(self, leader: NodeId) -> None:
         if self._proxy is not None:
             self._proxy.isolate(leader)
         else:
@@ -248,8 +248,8 @@ class _Rounds:
             os.kill(node.pid, signal.SIGCONT)
 
     async def _leader(self, besides: NodeId = "") -> tuple[NodeId, int]:
-        """Who leads in the highest term, and that term."""
-        deadline = time.monotonic() + LEVEL_SECONDS
+        """Wait for a leader, and return the one with the highest term, and that term."""
+        deadline = time.monotonic() + CATCH_UP_SECONDS
         while time.monotonic() < deadline:
             best = max(
                 (
@@ -262,11 +262,11 @@ class _Rounds:
             if best is not None:
                 return best[1], best[0]
             await asyncio.sleep(_POLL_SECONDS)
-        raise Unavailable(f"no node leads after {LEVEL_SECONDS:.0f} s")
+        raise Unavailable(f"no node leads after {CATCH_UP_SECONDS:.0f} s")
 
-    async def _level(self) -> tuple[NodeId, int]:
+    async def _wait_caught_up(self) -> tuple[NodeId, int]:
         """Wait until all nodes follow one leader and have applied what was committed at the beginning."""
-        deadline = time.monotonic() + LEVEL_SECONDS
+        deadline = time.monotonic() + CATCH_UP_SECONDS
         target = -1
         groups: dict[NodeId, dict[str, Any]] = {}
         while time.monotonic() < deadline:
@@ -282,16 +282,16 @@ class _Rounds:
             ):
                 return leaders.pop(), terms.pop()
             await asyncio.sleep(_POLL_SECONDS)
-        raise Unavailable(f"the nodes are not level after {LEVEL_SECONDS:.0f} s: {groups}")
+        raise Unavailable(f"the nodes are not level after {CATCH_UP_SECONDS:.0f} s: {groups}")
 
     async def _groups(self, besides: NodeId = "") -> dict[NodeId, dict[str, Any]]:
-        """What each node that answers says of its group. `besides`: one that is not asked, since it may be stopped."""
+        """Return the home group's status on each reachable node except `besides`, which may be paused."""
         asked = [name for name in self._cluster.nodes if name != besides]
         answers = await asyncio.to_thread(self._cluster.status, asked)
         return {name: home_of(answer) for name, answer in answers.items() if answer}
 
-    def figures(self) -> dict[str, Any]:
-        """The keys are part of what scripts may rely on."""
+    def metrics(self) -> dict[str, Any]:
+        """Return the report. Its keys are a stable interface for scripts."""
         ordered = sorted(self.seconds)
         if not ordered:
             raise AegisError("no round was finished")

@@ -1,4 +1,4 @@
-"""What does a key-value workload cost? Starts local nodes, runs the generator beside them, and reports both sides."""
+"""The key-value benchmark: start local nodes, run a load generator, and report the metrics of both."""
 
 import subprocess
 import sys
@@ -28,7 +28,7 @@ _GENERATOR_BOUND = 0.8
 
 
 class KvBench(msgspec.Struct, frozen=True, kw_only=True):
-    """What `aegis bench kv` is asked to do."""
+    """The options of `aegis bench kv`."""
 
     local: int = 3  # nodes to start on this machine; 0: use `endpoints`
     endpoints: tuple[str, ...] = ()
@@ -54,7 +54,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[str, Any]:
-    """Run it and give the figures; raises AegisError when it can't be run or the figures would mean nothing."""
+    """Run the benchmark and return its metrics. Raises AegisError if it can't run or its result is invalid."""
     _validate(bench)
     if not bench.local:
         return measure(bench, None, say)
@@ -95,7 +95,7 @@ def _switch_lease_on(address: str, tls: Tls | None) -> None:
     with Connection(address, tls=tls) as connection:
         status, answer = connection.ask(wire.ADMIN, body)
         deadline = time.monotonic() + 10.0
-        # What the members say of themselves may be on its way into the log still.
+        # The change is refused until the peer info of all members is committed.
         while status == wire.CHANGE_REFUSED and time.monotonic() < deadline:
             time.sleep(0.1)
             status, answer = connection.ask(wire.ADMIN, body)
@@ -132,7 +132,7 @@ def _validate(bench: KvBench) -> None:
 def measure(
     bench: KvBench, cluster: LocalProcesses | None, say: Callable[[str], None] = lambda _: None
 ) -> dict[str, Any]:
-    """Load `cluster`, or else the endpoints of `bench`, and return the figures. Those of the disk are one leader's."""
+    """Load `cluster`, or else the endpoints of `bench`, and return the metrics. Disk metrics are one leader's."""
     tls = cluster.tls if cluster else bench.client_tls
     endpoints = cluster.endpoints.split(",") if cluster else bench.endpoints
     leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls, bench.login)
@@ -160,7 +160,7 @@ def measure(
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
     elections = leaders.total("term") - terms_before
     return {
-        **_figures(bench, load, cpu, before, after),
+        **_metrics(bench, load, cpu, before, after),
         "elections": elections,
         "shards": shards,
         "transport": bench.transport,
@@ -171,7 +171,7 @@ def measure(
 
 
 def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) -> tuple[LoadResult, dict[str, float]]:
-    """The generator in its own process; the nodes' CPU time over about the measured span."""
+    """Run the generator as a subprocess. Return its result and each node's CPU seconds during the measurement."""
     generator = subprocess.Popen(
         [sys.executable, "-m", f"aegis_replication._tools.bench.{module}"],
         stdin=subprocess.PIPE,
@@ -199,7 +199,7 @@ def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) 
     return load, {name: (last[1][name] - first[1][name]) / span for name in first[1]}
 
 
-def _figures(
+def _metrics(
     bench: KvBench, load: LoadResult, cpu: dict[str, float], before: dict[str, Any], after: dict[str, Any]
 ) -> dict[str, Any]:
     thousands = load.operations / 1000.0 or 1.0

@@ -1,4 +1,4 @@
-"""Where a load generator sends each key, and how many entries the leaders have committed."""
+"""Leader discovery and key routing for the load generators."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -28,7 +28,7 @@ class Leaders(msgspec.Struct, frozen=True):
 
     @property
     def login(self) -> Login:
-        """The token that the leaders are shown."""
+        """The credentials for the leaders."""
         return Login(self.token, self.tls, insecure=self.insecure)
 
     @property
@@ -51,11 +51,11 @@ class Leaders(msgspec.Struct, frozen=True):
         return ShardMap(self.strategy, self.shards)
 
     def prefix(self, shard: Shard) -> bytes:
-        """Return what stands before the body of each command and query to `shard`."""
+        """Return the prefix of each command and query body sent to `shard`."""
         return wire.GENERATION.pack(shard.generation) if self.is_sharded else b""
 
     def total(self, field: str) -> int:
-        """Ask the leaders for their status, and return the sum of one figure over all groups."""
+        """Return the sum of one status field over the leaders of all groups."""
         groups = {
             address: ask_status(address, timeout=30.0, tls=self.tls, login=self.login)["groups"]
             for address in set(self.addresses.values())

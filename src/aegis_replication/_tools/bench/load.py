@@ -31,7 +31,7 @@ _SENTINEL = 0x7A7A7A7A7A7A7A7A  # large enough that msgpack takes 8 bytes for it
 
 
 class LoadPlan(msgspec.Struct, frozen=True):
-    """What to do."""
+    """The parameters of a load generator."""
 
     leaders: Leaders
     clients: int = 64
@@ -44,7 +44,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
 
 
 class LoadResult(msgspec.Struct):
-    """What came of it; times in seconds, counted only after the warm-up."""
+    """The measurements of a load generator, excluding the warm-up."""
 
     operations: int = 0
     seconds: float = 0.0
@@ -78,7 +78,7 @@ def summarise(result: LoadResult, latencies: "array[float]") -> None:
 
 
 class _Template:
-    """A request's bytes with the places of its numbers, so that a request costs a few stores and one send."""
+    """An encoded request and the offsets of its variable fields, which are patched in place for speed."""
 
     def __init__(self, plan: LoadPlan, session: bytes, shard: Shard) -> None:
         key_mark, value_mark = b"K" * _KEY_DIGITS, b"V" * 8
@@ -116,7 +116,7 @@ class _Link:
 
 
 class _Client:
-    """One client: its keys, where each is sent, and what it waits for. Its sequences run through all groups."""
+    """One client's keys, routes and pending requests. All groups share its sequence numbers."""
 
     __slots__ = ("acknowledged", "keys", "links", "next_sequence", "oldest", "routes", "sent_at", "session")
 
@@ -219,14 +219,14 @@ class Load:
         client.next_sequence = end
         for link in client.links.values():
             if link.packets:
-                had_room = not link.unsent
+                was_drained = not link.unsent
                 link.unsent += b"".join(link.packets)
                 link.packets.clear()
-                if had_room and not self._flush(link):
+                if was_drained and not self._flush(link):
                     self.poll.modify(link.socket, select.EPOLLIN | select.EPOLLOUT)
 
     def _flush(self, link: _Link) -> bool:
-        """Send what the socket takes; says whether that is all. Of large values it seldom is."""
+        """Send as much as the socket accepts, and return whether everything was sent."""
         try:
             sent = link.socket.send(link.unsent)
         except (BlockingIOError, ssl.SSLWantWriteError):
@@ -242,7 +242,7 @@ class Load:
             self._receive(link)
 
     def _receive(self, link: _Link) -> None:
-        """Take the replies that have come."""
+        """Read and record the available replies."""
         try:
             client, data = link.client, link.socket.recv(1 << 16)  # malloc maps a larger buffer anew each time
         except ssl.SSLWantReadError:  # only a part of a record has come

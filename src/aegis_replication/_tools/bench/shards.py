@@ -13,7 +13,7 @@ from aegis_replication.shard.catalog import SHARDS_MAX
 
 
 def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> dict[str, Any]:
-    """Start the nodes of `bench`, leave them idle or load them, and return the figures. Raises AegisError."""
+    """Start the nodes of `bench`, leave them idle or load them, and return the metrics. Raises AegisError."""
     if not 1 <= (bench.shards or 0) <= SHARDS_MAX:
         raise ConfigError(f"--groups {bench.shards}: give 1 to {SHARDS_MAX}")
     if bench.local < 1 or not 0 < bench.seconds <= 3600 or not 0 <= bench.warmup_seconds <= 3600:
@@ -21,7 +21,7 @@ def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> 
     began = time.monotonic()
     with local_cluster(bench, say) as cluster:
         start_s = time.monotonic() - began
-        cores, figures = (_leave_idle if is_idle else _load)(bench, cluster, say)
+        cores, metrics = (_leave_idle if is_idle else _load)(bench, cluster, say)
         return {
             "cpu_percent": round(100 * mean(cores.values()), 2),
             "cpu_percent_by_node": {name: round(100 * share, 2) for name, share in cores.items()},
@@ -30,14 +30,14 @@ def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> 
             "nodes": bench.local,
             "idle": is_idle,
             "start_s": round(start_s, 1),
-            **figures,
+            **metrics,
         }
 
 
 def _leave_idle(
     bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, Any]]:
-    """Ask the nodes nothing for a while. Returns the share of a core that each has used, and further figures."""
+    """Leave the nodes idle. Return each node's CPU use in cores, and further metrics."""
     leaders = find_leaders(cluster.endpoints.split(","), cluster.tls)
     terms = leaders.total("term")
     say(f"leaving {bench.shards} shards idle for {bench.seconds:g} s")
@@ -52,9 +52,9 @@ def _leave_idle(
 def _load(
     bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, Any]]:
-    """Write to all shards. Returns the share of a core that each node has used, and further figures."""
-    figures = measure(bench, cluster, say)
-    thousands_per_second = figures["writes_per_second"] / 1000
-    cores = {name: each * thousands_per_second for name, each in figures["server_cpu_s_per_1000_by_node"].items()}
+    """Write to all shards. Return each node's CPU use in cores, and further metrics."""
+    metrics = measure(bench, cluster, say)
+    thousands_per_second = metrics["writes_per_second"] / 1000
+    cores = {name: each * thousands_per_second for name, each in metrics["server_cpu_s_per_1000_by_node"].items()}
     names = ("seconds", "elections", "writes_per_second", "commands_per_entry", "errors")
-    return cores, {name: figures[name] for name in names}
+    return cores, {name: metrics[name] for name in names}

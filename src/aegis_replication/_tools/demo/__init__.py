@@ -1,1 +1,1 @@
-"""Does it hold what it promises, here, now? A cluster of real processes, to play with or put through its proof."""
+"""A local cluster of node processes, for interactive use or for the durability check."""

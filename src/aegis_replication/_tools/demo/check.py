@@ -1,4 +1,4 @@
-"""The proof: kill the leader under load, cut them all off at once, and look for what was acknowledged."""
+"""The durability check: kill the leader under load, then all nodes, and verify every acknowledged write."""
 
 import asyncio
 import platform
@@ -29,7 +29,7 @@ _SHOW_SECONDS = 0.1
 
 
 class Proof(msgspec.Struct):
-    """What came of it. The keys are the report's, and part of what scripts may rely on."""
+    """The result of the check. The field names are the report's keys, a stable interface for scripts."""
 
     records: int = 0
     acknowledged: int = 0
@@ -54,14 +54,14 @@ class Proof(msgspec.Struct):
     sharded: ShardMetrics | None = None
 
     def report(self) -> dict[str, Any]:
-        """Return the fields as plain values, those of `sharded` among the others."""
+        """Return the fields, including those of `sharded`, as one flat dictionary."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         sharded = fields.pop("sharded") or {}
         return {**fields, **sharded}
 
     @property
     def holds(self) -> bool:
-        """Nothing acknowledged is missing or different, everything was acknowledged, and the copies are equal."""
+        """Whether all records were acknowledged and read back, and all replicas are present and equal."""
         return (
             self.records > 0
             and self.acknowledged == self.records
@@ -73,13 +73,13 @@ class Proof(msgspec.Struct):
 
 
 async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> Proof:
-    """Run the whole proof on a cluster that isn't started yet, and stop it. Raises AegisError when it can't be run."""
+    """Start `cluster`, run the check, and stop the cluster. Raises AegisError if the check can't run."""
     trial = ShardTrial(cluster, changes or NodeChanges(), progress) if cluster.sharding else None
     proof = Proof(
         transport=cluster.transport,
         tls=cluster.tls is not None,
         nodes=len(cluster.nodes),
-        sharded=trial.figures if trial else None,
+        sharded=trial.metrics if trial else None,
     )
     led = " the catalog" if trial else ""
     watch = LeaderMonitor(cluster, lambda leader: progress.say(f"  {leader.node} leads{led} in term {leader.term}"))
@@ -108,7 +108,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
         await asyncio.to_thread(watch.wait_leader)
     finally:
         await asyncio.to_thread(watch.stop)
-    _take_figures(proof, watch, cluster.nodes)
+    _collect_metrics(proof, watch, cluster.nodes)
     await _stop_and_compare(proof, cluster, holders, progress)
     return proof
 
@@ -125,11 +125,11 @@ async def _stop_and_compare(
     proof: Proof, cluster: LocalProcesses, holders: Mapping[GroupId, Collection[NodeId]], progress: Progress
 ) -> None:
     """Stop the nodes, and note in `proof` whether the copies of each group on their disks are equal."""
-    endings = await asyncio.to_thread(cluster.stop)
+    exit_codes = await asyncio.to_thread(cluster.stop)
     progress.say("  stopped the nodes; comparing their copies on disk")
-    for node, code in endings.items():
+    for node, code in exit_codes.items():
         if code != 0:
-            raise cluster.with_last_words(AegisError(f"{node} ended with exit code {code}"), node)
+            raise cluster.with_log_tails(AegisError(f"{node} ended with exit code {code}"), node)
     directories = {name: node.directory for name, node in cluster.nodes.items()}
     groups = await asyncio.to_thread(compare_groups, directories, holders)
     proof.replicas_equal = all(copies.equal for copies in groups.values())
@@ -146,11 +146,11 @@ async def _client(cluster: LocalProcesses) -> AsyncIterator[Client]:
 
 
 class _Load:
-    """Puts every record, many under way at once, and does harm on the way."""
+    """Writes all records concurrently while the leader is killed and restarted."""
 
     def __init__(self, cluster: LocalProcesses, records: Sequence[Record], progress: Progress) -> None:
         self._cluster, self._records, self._progress = cluster, records, progress
-        # Keys whose put was answered. Only grows.
+        # The keys of all acknowledged writes.
         self.acknowledged: set[bytes] = set()
         self.killed: NodeId = ""
         self.seconds = 0.0
@@ -163,7 +163,7 @@ class _Load:
         self._join_due, self._kill_due, self._start_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def run_with(self, trial: ShardTrial, database: Client) -> None:
-        """Do what `run` does while the nodes of `trial` join. The counters go on until its last move has ended."""
+        """Call `run` while the nodes of `trial` join. The counters keep running until the last replica has moved."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._counters.run(database))
             loading = tasks.create_task(self.run(database))
@@ -172,7 +172,7 @@ class _Load:
             await loading
             await trial.finish_changes(database)
             self._counters.stop()
-        trial.figures.longest_stall_ms = round(max(self._slowest_seconds, self._counters.slowest_seconds) * 1000.0, 1)
+        trial.metrics.longest_stall_ms = round(max(self._slowest_seconds, self._counters.slowest_seconds) * 1000.0, 1)
 
     async def count_lost(self, database: Client, what: str) -> int:
         """Return how many acknowledged writes aren't found, or were applied twice."""
@@ -180,13 +180,13 @@ class _Load:
         return lost + await self._counters.count_wrong(database)
 
     async def run(self, database: Client) -> None:
-        """All records, then the restarted node has caught up."""
+        """Write all records, and wait until the restarted node has caught up."""
         self._progress.begin("loading", len(self._records))
         pending = iter(self._records)
         began = self._last_acknowledged = time.monotonic()
         async with asyncio.TaskGroup() as helpers:
             showing = helpers.create_task(self._show())
-            helpers.create_task(self._harm())
+            helpers.create_task(self._kill_and_restart_leader())
             async with asyncio.TaskGroup() as putting:
                 for _ in range(min(_IN_FLIGHT, len(self._records))):
                     putting.create_task(self._put_each(database, pending))
@@ -214,7 +214,7 @@ class _Load:
             elif len(self.acknowledged) == start_at:
                 self._start_due.set()
 
-    async def _harm(self) -> None:
+    async def _kill_and_restart_leader(self) -> None:
         """Kill the leader at 40 %, start it again at 60 %."""
         await self._kill_due.wait()
         leader = await asyncio.to_thread(self._cluster.leader)
@@ -248,7 +248,7 @@ class _Load:
                 return
             await asyncio.sleep(_SHOW_SECONDS)
         late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
-        raise self._cluster.with_last_words(late, node)
+        raise self._cluster.with_log_tails(late, node)
 
     async def _show(self) -> None:
         while True:
@@ -259,7 +259,7 @@ class _Load:
 async def _count_lost(
     database: Client, records: Sequence[Record], acknowledged: set[bytes], progress: Progress, what: str
 ) -> int:
-    """How many acknowledged records a linearizable read doesn't find as they were written."""
+    """Return the number of acknowledged records that a linearizable read finds missing or changed."""
     progress.begin(what, len(records))
     parts = iter(range(0, len(records), _READ_AT_ONCE))
     lost = done = 0
@@ -281,8 +281,8 @@ async def _count_lost(
     return lost
 
 
-def _take_figures(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeId]) -> None:
-    """What the nodes said of themselves at the end."""
+def _collect_metrics(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeId]) -> None:
+    """Copy the leader history and the nodes' final metrics into `proof`."""
     proof.leaders = tuple(watch.leaders)
     proof.elections = len(watch.leaders)
     proof.flushes = watch.flushes

@@ -1,4 +1,4 @@
-"""Where does a demo's cluster live? Its directory, and ports near the usual ones that nobody uses."""
+"""The data directory and port allocation of a demo cluster."""
 
 import json
 import socket
@@ -35,11 +35,11 @@ def demo_cluster(
     transport: TransportKind = "tcp",
     port: int | None = None,
 ) -> LocalProcesses:
-    """The processes of a demo, not started; a directory that held one before gives it its ports again.
+    """Return the processes of a demo without starting them. An existing demo directory keeps its ports.
 
-    With `http` each has a port for probes, too. `port` is the first node's client port.
+    With `http`, each node also has a port for probes. `port` is the first node's client port.
 
-    Raises ConfigError when those are in use, or the directory holds something else.
+    Raises ConfigError if the ports are in use, or the directory holds something else.
     """
     check_kind(transport, "--transport")
     sharding = local_sharding(shards, nodes)
@@ -68,12 +68,12 @@ def demo_cluster(
 
 
 def can_serve_http() -> bool:
-    """Is what a port for probes needs installed?"""
+    """Return whether the packages for the HTTP port are installed."""
     return all(find_spec(package) is not None for package in ("h11", "prometheus_client"))
 
 
 def is_empty(directory: Path) -> bool:
-    """Is nothing there yet?"""
+    """Return whether `directory` is missing or empty."""
     return not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
 
 

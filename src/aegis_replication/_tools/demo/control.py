@@ -1,4 +1,4 @@
-"""How does a second terminal find the running demo and talk to it? A lock, a state file and a socket, per user."""
+"""The control channel to a running demo: a lock, a state file and a Unix socket for each user."""
 
 import asyncio
 import json
@@ -20,9 +20,9 @@ Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 def runtime_directory() -> Path:
-    """This user's directory for what lives as long as a demo; made with mode 0700.
+    """Return this user's directory for the control files, creating it with mode 0700.
 
-    Raises ConfigError when somebody else could write to it.
+    Raises ConfigError if other users have access to it.
     """
     path = _runtime_path()
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -42,7 +42,7 @@ def _is_private(path: Path) -> bool:
 
 
 def with_other_demo_nodes(address: str) -> list[str]:
-    """`address`, and where the other nodes are of this user's demo if that is the address of one of them."""
+    """If `address` belongs to this user's demo, return the addresses of all its nodes; otherwise only `address`."""
     try:
         path = _runtime_path()
         nodes = read_state(path).get("nodes", {}) if _is_private(path) else {}
@@ -53,7 +53,7 @@ def with_other_demo_nodes(address: str) -> list[str]:
 
 
 class Control:
-    """The running demo's side. Takes one line of JSON per connection and answers with one."""
+    """The control server. It reads one JSON line per connection and replies with one."""
 
     def __init__(self, directory: Path, handler: Handler) -> None:
         self._directory, self._handler = directory, handler
@@ -76,7 +76,7 @@ class Control:
         temporary.replace(self._directory / "state.json")
 
     async def close(self) -> None:
-        """Nobody finds this demo any more."""
+        """Stop listening, remove the control files, and release the lock."""
         if self._server is not None:
             self._server.close()
             for name in ("state.json", "control"):
@@ -103,7 +103,7 @@ class Control:
 
 
 def read_state(directory: Path) -> dict[str, Any]:
-    """What the running demo wrote about itself; empty when there is nothing."""
+    """Return the contents of the demo's state file; {} if it is missing or invalid."""
     try:
         state = json.loads((directory / "state.json").read_text())
     except (OSError, ValueError):
@@ -112,7 +112,10 @@ def read_state(directory: Path) -> dict[str, Any]:
 
 
 def ask_running(request: dict[str, Any]) -> dict[str, Any]:
-    """The running demo's answer. Raises Unavailable when none runs, AegisError with its words when it refuses."""
+    """Send `request` to the running demo and return the reply.
+
+    Raises Unavailable if no demo is running, and AegisError if the demo rejects the request.
+    """
     path = runtime_directory() / "control"
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(_ASK_SECONDS)

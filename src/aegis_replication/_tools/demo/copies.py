@@ -1,4 +1,4 @@
-"""Are the copies equal? Rebuilds each stopped node's state from its directory with the production code."""
+"""Compare the replicas of stopped nodes by rebuilding their states with the production code."""
 
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack
@@ -17,7 +17,7 @@ from aegis_replication.storage.directory import DirectoryStorage
 
 
 class Copies(msgspec.Struct, frozen=True):
-    """What the directories hold. `index`: the highest entry that a majority of them has."""
+    """The comparison of one group's replicas. `index` is the last entry that a majority holds."""
 
     index: LogIndex
     reached: dict[NodeId, LogIndex]  # up to where each has that majority's entries, at most `index`
@@ -25,12 +25,12 @@ class Copies(msgspec.Struct, frozen=True):
 
     @property
     def equal(self) -> bool:
-        """Is every copy there, and the same?"""
+        """Whether all replicas have the same digest."""
         return len(set(self.digests.values())) == 1
 
 
 def compare_copies(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_GROUP) -> Copies:
-    """Restore each node's snapshot, replay its log, and take the digest of what comes out.
+    """Restore each node's snapshot, replay its log, and compare the digests of the resulting states.
 
     Raises StorageError for a directory that can't be read or is in use.
     """
@@ -65,7 +65,7 @@ _EMPTY = RecoveredGroup(HardState(), NOTHING, [])
 
 
 def _majority(logs: Mapping[NodeId, RecoveredGroup]) -> tuple[LogIndex, set[NodeId]]:
-    """The highest index at which a majority has the same entry, and who has it."""
+    """Return the highest index at which a majority has the same entry, and the nodes of that majority."""
     for index in range(max(map(_last, logs.values()), default=0), 0, -1):
         by_term: dict[Term, set[NodeId]] = {}
         compacted: set[NodeId] = set()  # committed there, so it is the entry that a majority has
@@ -83,7 +83,7 @@ def _majority(logs: Mapping[NodeId, RecoveredGroup]) -> tuple[LogIndex, set[Node
 def _agreed(
     log: RecoveredGroup, index: LogIndex, logs: Mapping[NodeId, RecoveredGroup], holders: set[NodeId]
 ) -> LogIndex:
-    """Up to where `log` is the same as the majority's: logs that have one entry in common are equal below it (§5.3)."""
+    """Return the last index at which `log` matches the majority's log (log matching, Raft §5.3)."""
     for at in range(min(index, _last(log)), log.base.index, -1):
         for holder in holders:
             other = logs[holder]

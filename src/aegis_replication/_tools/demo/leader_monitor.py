@@ -1,4 +1,4 @@
-"""Who led when? Asks the node processes for their status, over and over, from a thread of its own."""
+"""Record leader changes by polling the nodes' status in a background thread."""
 
 import threading
 import time
@@ -46,11 +46,11 @@ class LeaderMonitor:
         self.statuses: dict[tuple[NodeId, int], dict[str, Any]] = {}
 
     def start(self) -> None:
-        """Begin to ask."""
+        """Start polling."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Stop polling and join the thread."""
         self._ended.set()
         if self._thread.is_alive():
             self._thread.join(timeout=10.0)
@@ -63,7 +63,7 @@ class LeaderMonitor:
 
     @property
     def flushes(self) -> int:
-        """How often the processes flushed, by their last words: what a killed one did after them is not counted."""
+        """The total number of flushes, as of the last status of each process."""
         return sum(status["disk"]["flushes"] for status in self.statuses.values())
 
     def _watch(self) -> None:

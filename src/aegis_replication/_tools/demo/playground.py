@@ -1,4 +1,4 @@
-"""A cluster to play with: runs in the foreground, tells of each change of leader, and goes when you leave."""
+"""The interactive demo: a foreground cluster that reports each leader change."""
 
 import asyncio
 import signal
@@ -15,11 +15,11 @@ from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown
 
 PROBE_KEY = b"demo/probe"
 _PROBE_SECONDS = 0.02
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 
 
 class Playground:
-    """One running demo. A probe counts up a key all the time, so that a change of leader can say what it cost."""
+    """A running demo. A probe increments a key continuously to measure the stall of each leader change."""
 
     def __init__(
         self,
@@ -34,13 +34,13 @@ class Playground:
         self._stopping = asyncio.Event()
         self._expected_dead: set[NodeId] = set()
         self._reported: set[tuple[NodeId, int]] = set()
-        # The probe's count: what was acknowledged, what of it was gone later, the longest wait since the last report.
+        # The probe's acknowledged and lost increments, and its longest stall since the last report.
         self._acknowledged = 0
         self._lost = 0
         self._stall_seconds = 0.0
 
     async def run(self) -> None:
-        """Until SIGINT or SIGTERM."""
+        """Run the cluster until SIGINT or SIGTERM."""
         self._loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             self._loop.add_signal_handler(number, self._stopping.set)
@@ -57,7 +57,7 @@ class Playground:
             self._on_ready(first.node, first.term, time.monotonic() - began)
             self._watch.start()
             probe = asyncio.create_task(self._probe())
-            deaths = asyncio.create_task(self._look_for_deaths())
+            deaths = asyncio.create_task(self._report_exits())
             await self._stopping.wait()
             for task in (probe, deaths):
                 task.cancel()
@@ -67,7 +67,7 @@ class Playground:
             await control.close()
             await asyncio.to_thread(self._cluster.stop)
 
-    # --- what a second terminal asks ---
+    # --- control requests ---
 
     async def _on_request(self, request: dict[str, Any]) -> dict[str, Any]:
         do, name = request.get("do"), request.get("node")
@@ -101,15 +101,15 @@ class Playground:
         follows = f" and follows {leader}" if leader not in (None, node.node) else ""
         return f"started {node.node}: it answers{follows}"
 
-    # --- what happens ---
+    # --- events ---
 
     def _on_leader(self, leader: Leadership) -> None:
-        """Called on the watch's thread."""
+        """Schedule the report of a leader change. Called on the monitor's thread."""
         if leader.silent_ms is not None:
             self._loop.call_soon_threadsafe(lambda: asyncio.ensure_future(self._report(leader)))
 
     async def _report(self, leader: Leadership) -> None:
-        """One line, once the probe has got through to the new leader."""
+        """Print a leader change once the probe has written through the new leader."""
         before = self._acknowledged
         for _ in range(200):
             if self._acknowledged > before:
@@ -133,7 +133,7 @@ class Playground:
                     expected = await self._first_count(database)
                     continue
                 except AegisError:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
                     continue
                 expected += 1
                 if count != expected:
@@ -150,8 +150,8 @@ class Playground:
         item = await database.get(PROBE_KEY, timeout=3600.0)
         return int(item.value) if item is not None else 0
 
-    async def _look_for_deaths(self) -> None:
-        """A node that ended by itself is worth a line and its last words."""
+    async def _report_exits(self) -> None:
+        """Report each node that exits unexpectedly, with the tail of its log."""
         while True:
             for name, node in self._cluster.nodes.items():
                 process = node.process
@@ -160,9 +160,9 @@ class Playground:
                 if (name, process.pid) not in self._reported:
                     self._reported.add((name, process.pid))
                     self._tell(f"{name} ended by itself (exit code {process.returncode}):")
-                    for line in node.last_words().splitlines():
+                    for line in node.log_tail().splitlines():
                         self._say(f"  {line}")
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     def _tell(self, line: str) -> None:
         self._say(f"{self._wall_clock()} {line}")

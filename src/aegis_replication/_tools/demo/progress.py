@@ -1,4 +1,4 @@
-"""How does long work say how far it is? What a terminal, a log and a test each make of it."""
+"""The interface for progress reports, and its plain-text implementation."""
 
 import sys
 import time
@@ -9,26 +9,26 @@ _PAUSE_SECONDS = 0.5
 
 
 class Progress(Protocol):
-    """Where long work reports. Phases follow one another; lines may come at any time."""
+    """Receives progress reports. Phases are sequential; messages may come at any time."""
 
     def begin(self, what: str, total: int) -> None:
-        """A phase of `total` steps begins (0: not known)."""
+        """Start a phase of `total` steps (0 if unknown)."""
 
     def update(self, done: int) -> None:
-        """So many steps of the phase are done. Cheap enough for ten calls a second, not for each step."""
+        """Set the number of completed steps. Call this about ten times a second, not for each step."""
 
     def end(self) -> None:
-        """The phase is over."""
+        """End the current phase."""
 
     def say(self, line: str) -> None:
-        """Something happened."""
+        """Print a message."""
 
     def close(self) -> None:
-        """Nothing more comes."""
+        """Close the display."""
 
 
 class PlainProgress:
-    """Lines on stderr: one per tenth of a phase, but not more than two a second."""
+    """Prints a line to stderr for each tenth of a phase, at most twice a second."""
 
     def __init__(self, write: Callable[[str], None] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._write = write or (lambda line: print(line, file=sys.stderr, flush=True))
@@ -63,5 +63,5 @@ class PlainProgress:
 
 
 def rate_text(per_second: float) -> str:
-    """Such as "62,000/s" or "0.4/s"."""
+    """Format a rate, such as "62,000/s" or "0.4/s"."""
     return f"{per_second:,.0f}/s" if per_second >= 10 else f"{per_second:.1f}/s"

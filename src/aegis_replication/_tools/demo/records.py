@@ -1,4 +1,4 @@
-"""Which data does the proof load? Every named character that this Python knows, as a key and a JSON value."""
+"""The data set of the durability check: one record for each named Unicode character."""
 
 import sys
 import unicodedata
@@ -10,9 +10,9 @@ Record = tuple[bytes, bytes]
 
 
 def unicode_records() -> Iterator[Record]:
-    """Key `U+1F600` and value {"name", "category", "numeric", "decomposition"} of each named code point, in order.
+    """Yield a key such as `U+1F600` and a JSON value for each named code point, in order.
 
-    How many there are follows from the Unicode version of this Python: 138,552 with 14.0.
+    The number of records depends on Python's Unicode version: 138,552 with 14.0.
     """
     encode = msgspec.json.Encoder().encode
     name_of, category_of = unicodedata.name, unicodedata.category

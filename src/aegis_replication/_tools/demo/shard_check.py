@@ -1,4 +1,4 @@
-"""What the proof does to a sharded cluster: nodes join and are lost, while every shard takes writes."""
+"""The durability check for shards: nodes join and fail while every shard accepts writes."""
 
 import asyncio
 import time
@@ -24,13 +24,13 @@ _MOVE_TIMEOUT_S = 120.0
 
 
 class NodeChanges(msgspec.Struct, frozen=True):
-    """How many nodes join during the proof, and which one is killed for good."""
+    """The number of nodes that join during the check, and the node that is killed permanently."""
 
     add: int = 0
     lose: NodeId | None = None
 
     def check(self, nodes: int) -> None:
-        """Raise ConfigError unless a cluster that begins with so many nodes can go through these changes."""
+        """Raise ConfigError if these changes are impossible in a cluster that starts with `nodes` nodes."""
         if not 0 <= self.add <= _ADDED_MAX:
             raise ConfigError(f"--add {self.add}: give 0 to {_ADDED_MAX} nodes")
         if self.lose is None:
@@ -43,7 +43,7 @@ class NodeChanges(msgspec.Struct, frozen=True):
 
 
 class ShardMetrics(msgspec.Struct):
-    """What the proof measures on shards. The names are the report's keys; docs/commands.md defines them."""
+    """The metrics of a sharded check. The names are the report's keys; docs/commands.md defines them."""
 
     shards: int = 0
     replicas_per_node: tuple[int, ...] = ()
@@ -58,7 +58,7 @@ class ShardMetrics(msgspec.Struct):
 
 
 class Counters:
-    """One counter in each shard, counted up all the time. Shows a write that is lost, applied twice, or held up."""
+    """Increments one counter per shard continuously, to detect lost, duplicated and stalled writes."""
 
     def __init__(self) -> None:
         self._acknowledged: dict[str, int] = {}
@@ -75,7 +75,7 @@ class Counters:
                 counting.create_task(self._count(database, key, len(shards) / _COUNTS_PER_SECOND))
 
     async def _count(self, database: Client, key: str, pause_seconds: float) -> None:
-        """Count up one key until `stop`."""
+        """Increment one key until `stop` is called."""
         while not self._is_stopping:
             began = time.monotonic()
             await database.increment(key)
@@ -97,11 +97,11 @@ class Counters:
 
 
 class ShardTrial:
-    """Adds and loses the nodes of `changes`, and measures what the cluster does about it."""
+    """Adds and kills the nodes of `changes`, and measures rebalancing and repair."""
 
     def __init__(self, cluster: LocalProcesses, changes: NodeChanges, progress: Progress) -> None:
         self._cluster, self._changes, self._progress = cluster, changes, progress
-        self.figures = ShardMetrics()
+        self.metrics = ShardMetrics()
 
     async def start_joiners(self) -> None:
         """Start the new nodes with --join."""
@@ -123,22 +123,22 @@ class ShardTrial:
             f"  killed {node} for good, with {len(sizes)} replicas; it counts as lost in {_REPLACE_AFTER_MS / 1000:g} s"
         )
         await self._wait(database, lambda now: not now.under_replicated and not _holds_any(node, now))
-        self.figures.repaired_s = round(time.monotonic() - began, 1)
+        self.metrics.repaired_s = round(time.monotonic() - began, 1)
         await self._wait(database, self._is_at_rest)
         after = await database.manage(SetPolicy(replace_after_ms=before.sharding.replace_after_ms))
         if sizes:
-            self.figures.bytes_moved_ratio = round((after.moved_bytes - before.moved_bytes) / sum(sizes), 3)
+            self.metrics.bytes_moved_ratio = round((after.moved_bytes - before.moved_bytes) / sum(sizes), 3)
 
     async def take_placement(self, database: Client) -> dict[GroupId, tuple[NodeId, ...]]:
         """Wait until nothing moves, note how replicas are spread, and return the nodes that should hold each shard."""
-        overview, figures = await self._wait(database, self._is_at_rest), self.figures
+        overview, metrics = await self._wait(database, self._is_at_rest), self.metrics
         held = tuple(sum(node in row.copies for row in overview.shards) for node in self._cluster.nodes)
-        figures.shards, figures.moves, figures.replicas_per_node = len(overview.shards), overview.moves, held
-        figures.leaders_per_node = tuple(
+        metrics.shards, metrics.moves, metrics.replicas_per_node = len(overview.shards), overview.moves, held
+        metrics.leaders_per_node = tuple(
             sum(node == row.leader for row in overview.shards) for node in self._cluster.nodes
         )
-        figures.spread = round((max(held) - min(held)) / mean(held), 3)
-        figures.splits, figures.under_replicated = overview.splits, len(overview.under_replicated)
+        metrics.spread = round((max(held) - min(held)) / mean(held), 3)
+        metrics.splits, metrics.under_replicated = overview.splits, len(overview.under_replicated)
         return {row.id: row.voters for row in overview.shards}
 
     def _is_at_rest(self, overview: ShardOverview) -> bool:
@@ -148,7 +148,7 @@ class ShardTrial:
         return overview.is_at_rest and up == answering == set(self._cluster.nodes)
 
     async def _wait(self, database: Client, is_reached: Callable[[ShardOverview], bool]) -> ShardOverview:
-        """Return the first overview that `is_reached`. Raises Unavailable if a node ends, or no move does for long."""
+        """Return the first overview that satisfies `is_reached`. Raises Unavailable if a node exits or moves stall."""
         moves, deadline = -1, 0.0
         while not is_reached(overview := await database.manage(Describe())):
             if overview.moves > moves:
@@ -156,14 +156,14 @@ class ShardTrial:
                     self._progress.say(f"  replicas moved: {overview.moves}")
                 moves, deadline = overview.moves, time.monotonic() + _MOVE_TIMEOUT_S
             if ended := [name for name, node in self._cluster.nodes.items() if not node.is_running]:
-                raise self._cluster.with_last_words(Unavailable(f"{', '.join(ended)} ended"), *ended)
+                raise self._cluster.with_log_tails(Unavailable(f"{', '.join(ended)} ended"), *ended)
             if time.monotonic() > deadline:
                 stuck = Unavailable(f"the shards aren't at rest, and no replica has moved for {_MOVE_TIMEOUT_S:.0f} s")
-                raise self._cluster.with_last_words(stuck, *self._cluster.nodes)
+                raise self._cluster.with_log_tails(stuck, *self._cluster.nodes)
             await asyncio.sleep(_POLL_SECONDS)
         return overview
 
 
 def _holds_any(node: NodeId, overview: ShardOverview) -> bool:
-    """Whether a shard still counts on `node`."""
+    """Return whether any replica is still assigned to `node`."""
     return any(row.node == node and row.replicas for row in overview.nodes)

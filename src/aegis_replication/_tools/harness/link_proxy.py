@@ -1,8 +1,8 @@
-"""A proxy between the nodes of one machine, through which tests break their network on purpose.
+"""A TCP proxy that injects network faults between local nodes.
 
-It needs no privileges: nodes are given the proxy's addresses as those of their peers. There is one port for each node,
-and the handshake says who calls, so all nodes can be given the same list. The proxy can't drop a SYN. It accepts every
-connection, and holds back its bytes and its end, as if they were lost on their way.
+It needs no privileges: nodes use the proxy's addresses as peer addresses. There is one port per node, and the handshake
+identifies the caller, so all nodes share one peer list. The proxy can't drop a SYN. To simulate packet loss, it accepts
+every connection and withholds its data and its close.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.sockets import as_transport, tune_socket
 
 HELD_BYTES_MAX: Final = 1024 * 1024
-"""How much of one connection waits in the proxy before it reads no more, so that the sender's socket fills up."""
+"""The buffer limit per connection. At this limit the proxy stops reading, which applies backpressure."""
 
 _DEAD_SECONDS: Final = 60.0
 
@@ -67,7 +67,7 @@ class LinkProxy:
             link.reset()
         await asyncio.sleep(0)
 
-    # --- harm ---
+    # --- faults ---
 
     def hold(self, source: NodeId, target: NodeId) -> None:
         """Hold back all bytes from `source` to `target` until `heal`. Neither of them notices anything else."""
@@ -78,7 +78,7 @@ class LinkProxy:
         self._link(source, target).cut()
 
     def slow(self, source: NodeId, target: NodeId, *, delay_ms: float = 0.0, bytes_per_second: float = 0.0) -> None:
-        """Delay bytes from `source` to `target`, and pass at most so many in a second (0: any number)."""
+        """Add latency from `source` to `target`, and limit the bandwidth (0: unlimited)."""
         self._link(source, target).slow(delay_ms / 1000.0, bytes_per_second)
 
     def isolate(self, node: NodeId) -> None:
@@ -88,11 +88,11 @@ class LinkProxy:
                 self.hold(source, target)
 
     def heal(self, paths: Iterable[Path] | None = None) -> None:
-        """End all harm to these paths, or to all of them, and send on what was held back."""
+        """Clear the faults of `paths` (default: all), and forward the buffered bytes."""
         for path in self._links if paths is None else paths:
             self._links[path].heal()
 
-    # --- what tests see ---
+    # --- inspection ---
 
     @property
     def paths(self) -> list[Path]:
@@ -151,11 +151,11 @@ class _Link:
             pipe.reset()
 
     def slow(self, delay_seconds: float, bytes_per_second: float) -> None:
-        """Delay bytes, and pass at most so many in a second."""
+        """Set the latency and the bandwidth limit."""
         self.delay_seconds, self.bytes_per_second = delay_seconds, bytes_per_second
 
     def heal(self) -> None:
-        """End all harm, and send on what was held back."""
+        """Clear all faults, and forward the buffered bytes."""
         self.is_held = self.is_cut = False
         self.delay_seconds = self.bytes_per_second = self.free_at = 0.0
         self.opened.set()
@@ -163,7 +163,7 @@ class _Link:
             pipe.send_all()
 
     def arrival(self, now: float, size: int) -> float:
-        """Return when the last of `size` bytes arrives that are sent now."""
+        """Reserve bandwidth for `size` bytes sent at `now`, and return their arrival time."""
         if self.bytes_per_second:
             self.free_at = max(self.free_at, now) + size / self.bytes_per_second
             now = self.free_at
@@ -189,7 +189,7 @@ class _Pipe:
         link.pipes.add(self)
 
     def move_to(self, link: _Link) -> None:
-        """Suffer the harm of `link` from now on."""
+        """Attach this pipe to `link`, whose faults then apply to it."""
         self._link.pipes.discard(self)
         self._link = link
         link.pipes.add(self)
@@ -206,17 +206,17 @@ class _Pipe:
         self.send_due()
 
     def end(self) -> None:
-        """Close the sink behind the last byte, since the source has closed or was reset."""
+        """Handle the source's close or reset: close the sink after the last buffered byte."""
         self._ended = True
         self.send_due()
 
     def send_all(self) -> None:
-        """Pass on all that waits."""
+        """Forward all buffered bytes without delay."""
         self._waiting = deque((0.0, data) for _, data in self._waiting)
         self.send_due()
 
     def send_due(self) -> None:
-        """Pass on what is due, and come back for the rest."""
+        """Forward the bytes that are due, and set a timer for the rest."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -233,15 +233,15 @@ class _Pipe:
             elif self._ended:
                 self._link.pipes.discard(self)
                 sink.close()
-        self._regulate()
+        self._apply_backpressure()
 
     def on_full(self, is_full: bool) -> None:
-        """Note whether the sink takes no more for now."""
+        """Record whether the sink's write buffer is full."""
         self._is_full = is_full
-        self._regulate()
+        self._apply_backpressure()
 
-    def _regulate(self) -> None:
-        """Read from the source only as fast as the bytes can be passed on."""
+    def _apply_backpressure(self) -> None:
+        """Pause or resume reading from the source, depending on the buffers."""
         if self.source is None or self._ended:
             return
         if self._is_full or self.waiting_bytes >= HELD_BYTES_MAX:
@@ -250,7 +250,7 @@ class _Pipe:
             self.source.resume_reading()
 
     def reset(self) -> None:
-        """End the connection at both sides now. What waits is lost."""
+        """Abort both sides of the connection, and discard the buffered bytes."""
         for pipe in (self, self.other):
             pipe._link.pipes.discard(pipe)
             pipe._waiting.clear()
@@ -289,23 +289,23 @@ class _Side(asyncio.Protocol):
             self.reads.take(data)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Close the other socket behind the last byte."""
+        """Close the other socket after the last buffered byte."""
         if self.reads is not None:
             self.reads.end()
 
     def pause_writing(self) -> None:
-        """Read no more at the other socket."""
+        """Pause reading from the other socket."""
         if self.writes is not None:
             self.writes.on_full(True)
 
     def resume_writing(self) -> None:
-        """Read on at the other socket."""
+        """Resume reading from the other socket."""
         if self.writes is not None:
             self.writes.on_full(False)
 
 
 class _Caller(_Side):
-    """A connection that a node has made. Its handshake says which node it is, and then the target is called."""
+    """An inbound connection. The proxy identifies the node by its handshake, then connects to the target."""
 
     def __init__(self, proxy: LinkProxy, target: NodeId) -> None:
         super().__init__()
@@ -368,7 +368,7 @@ class _Caller(_Side):
         callee.attach(back, there)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Close the target's socket, or give up to connect to it."""
+        """Close the target's socket, or cancel the attempt to connect."""
         super().connection_lost(error)
         if self.writes is not None and self.writes.source is None:  # the caller gave up before the target was reached
             if self._calling is not None:

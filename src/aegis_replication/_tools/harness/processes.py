@@ -36,7 +36,7 @@ _reserved: deque[socket.socket] = deque()  # bound to ports of `free_ports`, so 
 
 
 def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
-    """Return the settings that `--shards` stands for on so many local nodes. Raises InvalidArgument."""
+    """Return the settings for `--shards` on `nodes` local nodes. Raises InvalidArgument."""
     if shards is None:
         return None
     if not 1 <= shards <= SHARDS_MAX:
@@ -128,7 +128,7 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """The number of the process."""
+        """The process id."""
         assert self.process is not None, f"{self.node} was never started"
         return self.process.pid
 
@@ -157,13 +157,15 @@ class NodeProcess:
             self.process.kill()
             return self.process.wait()
 
-    def last_words(self, lines: int = 5) -> str:
+    def log_tail(self, lines: int = 5) -> str:
         """Return the last lines of the node's log, for an error message."""
         try:
             text = self.log_path.read_text(errors="replace")
         except OSError:
             return "(no log)"
         return "\n".join(text.splitlines()[-lines:]) or "(an empty log)"
+
+    last_words = log_tail  # the released name
 
     def cpu_seconds(self) -> float:
         """Return the user and system time that the process has used (Linux)."""
@@ -336,7 +338,7 @@ class LocalProcesses:
             ended = [node for node in self.nodes.values() if node.process is not None and not node.is_running]
             if len(ended) == len(self.nodes):
                 break
-        raise self.with_last_words(Unavailable(f"no leader within {timeout:.0f} s"), *self.nodes)
+        raise self.with_log_tails(Unavailable(f"no leader within {timeout:.0f} s"), *self.nodes)
 
     def wait_answering(self, name: NodeId, *, timeout: float = 30.0) -> NodeId | None:
         """Wait until a node that was started answers and follows a leader, and return the leader.
@@ -347,7 +349,7 @@ class LocalProcesses:
         node, said = self.nodes[name], "gave no answer"
         for _ in _until(timeout):
             if not node.is_running:
-                raise self.with_last_words(Unavailable(f"{name} has ended"), name)
+                raise self.with_log_tails(Unavailable(f"{name} has ended"), name)
             answer = self.status([name])[name]
             if answer is None:
                 continue
@@ -356,7 +358,7 @@ class LocalProcesses:
             if leader is not None or 2 * running <= len(self.nodes):
                 return leader
             said = "answers, and follows no leader"
-        raise self.with_last_words(Unavailable(f"{name} {said} after {timeout:.0f} s"), name)
+        raise self.with_log_tails(Unavailable(f"{name} {said} after {timeout:.0f} s"), name)
 
     def wait_caught_up(self, *, timeout: float = 60.0) -> None:
         """Wait until every running node has applied all its logs. Raises Unavailable if that takes too long."""
@@ -372,7 +374,7 @@ class LocalProcesses:
         )
 
     def overview(self) -> ShardOverview | None:
-        """Return the shards as the catalog's leader sees them; None while no leader says."""
+        """Return the shard overview from the catalog's leader; None if no leader responds."""
         leader = self.leader()
         try:
             return ask_overview(self.url_of(self.nodes[leader]), tls=self.tls) if leader else None
@@ -389,15 +391,17 @@ class LocalProcesses:
             running = {name for name, node in self.nodes.items() if node.is_running}
             if overview and overview.is_at_rest and running == {row.node for row in overview.nodes if row.is_answering}:
                 return overview
-        raise self.with_last_words(Unavailable(f"the shards aren't at rest after {timeout:.0f} s"), *self.nodes)
+        raise self.with_log_tails(Unavailable(f"the shards aren't at rest after {timeout:.0f} s"), *self.nodes)
 
-    def with_last_words(self, error: AegisError, *names: NodeId) -> AegisError:
+    def with_log_tails(self, error: AegisError, *names: NodeId) -> AegisError:
         """Return `error` with a note for each of the last lines in the logs of the nodes `names`."""
         for name in names:
             error.add_note(f"the log of {name} ends with:")
-            for line in self.nodes[name].last_words().splitlines():
+            for line in self.nodes[name].log_tail().splitlines():
                 error.add_note(f"  {line}")
         return error
+
+    with_last_words = with_log_tails  # the released name
 
     def kill_all(self) -> None:
         """End all nodes as `kill -9` does, all at the same time."""

@@ -1,1 +1,1 @@
-"""Do real nodes keep their promises under real faults? Histories of clients, faults on processes, and the judgement."""
+"""Fault injection on node processes, with checks of the histories that clients observe."""

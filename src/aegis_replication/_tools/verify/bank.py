@@ -16,7 +16,7 @@ SAMPLE_SECONDS: Final = 0.1  # between two questions for the ages of locks
 
 
 class Bank:
-    """The accounts of one verification, and what its transactions came to."""
+    """The accounts and transaction outcomes of one run."""
 
     def __init__(self, accounts: int) -> None:
         self.accounts = [f"account/{number}" for number in range(accounts)]
@@ -36,7 +36,7 @@ class Bank:
                 await tx.put(account, str(OPENING_BALANCE))
 
     async def audit(self, database: Client, *, one_by_one: bool = False) -> None:
-        """Add up all accounts in a transaction. What it read counts only once it is committed."""
+        """Sum all accounts in a transaction, and check the total if the transaction commits."""
         outdated = dict(self.outdated)
         async with database.transaction() as tx:
             if one_by_one:
@@ -56,7 +56,7 @@ class Bank:
                 self._note(f"stale read: version {item.version} of {item.key!r} had been overwritten before")
 
     def check_writes(self, found: list[KeyValue | None]) -> None:
-        """Note that a committed transfer has overwritten these versions; an anomaly if another one has, too."""
+        """Record the versions that a committed transfer overwrote. A version overwritten twice is a lost update."""
         for item in filter(None, found):
             if item.version in self._overwritten[item.key]:
                 self._note(f"lost update: version {item.version} of {item.key!r} was overwritten twice")
@@ -79,24 +79,24 @@ class Bank:
 
 
 class BankClient:
-    """One client: one transaction at a time, mostly transfers, now and then an audit."""
+    """A client that runs one transaction at a time: mostly transfers, sometimes an audit."""
 
     def __init__(self, bank: Bank, database: Client, random: Random) -> None:
         self._bank, self._database, self._random = bank, database, random
         self._is_ending = False
 
     def end(self) -> None:
-        """Begin nothing new."""
+        """Stop after the current transaction."""
         self._is_ending = True
 
     async def run(self) -> None:
-        """Work until `end`."""
+        """Run transactions until `end` is called."""
         while not self._is_ending:
             self._bank.ended[await self._try_one()] += 1
             await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
 
     async def _try_one(self) -> str:
-        """How one transaction ended."""
+        """Run one transaction and return its outcome."""
         try:
             if self._random.random() < 0.2:
                 await self._bank.audit(self._database, one_by_one=self._random.random() < 0.1)

@@ -1,4 +1,4 @@
-"""How do members come, go and lose their disks while trouble goes on? As operators have it done, one after another."""
+"""Membership changes and disk replacements during fault injection, performed one at a time."""
 
 import asyncio
 import shutil
@@ -28,20 +28,20 @@ _ASK_SECONDS: Final = 5.0
 _PAUSE_SECONDS: Final = 0.1
 
 
-def trouble_path(cluster: LocalProcesses, name: NodeId) -> Path:
-    """The file that says what is wrong with a node."""
+def fault_path(cluster: LocalProcesses, name: NodeId) -> Path:
+    """Return the path of the file that holds a node's injected faults."""
     return cluster.directory / f"trouble-{name}.json"
 
 
 class Changes:
-    """What an operator does. Each change is asked for until it has come about: meanwhile leaders may be killed."""
+    """Acts as an operator. Each change is retried until it succeeds, because leaders may fail meanwhile."""
 
     def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, down: set[NodeId]) -> None:
         self._cluster, self._proxy = cluster, proxy
         self._down = down  # whom nobody but the one who put it there may start
         self._nodes_made = len(cluster.nodes)
         self._options = next(iter(cluster.nodes.values())).options
-        # One lost disk after another: the next only when the copies of the last are made up for.
+        # Serializes the changes, so that lost replicas are rebuilt before the next disk is wiped.
         self._turn = asyncio.Lock()
 
     @property
@@ -50,7 +50,7 @@ class Changes:
         return self._cluster.sharding is not None and self._turn.locked()
 
     async def wipe(self, victim: NodeId) -> None:
-        """`victim` comes back with an empty disk: it is refused, and says why, until it is removed and added anew."""
+        """Restart `victim` with an empty disk, wait until it logs its rejection, then remove and re-add it."""
         async with self._turn:
             victim = self._member(victim)
             await self._ask(lambda operator: _directory_known(operator, victim))
@@ -65,7 +65,7 @@ class Changes:
             await self._ask(lambda operator: operator.add_node(victim, self._proxy.addresses[victim]))
 
     async def change(self, how: str, victim: NodeId, lasts_s: float) -> None:
-        """One voter is replaced, or one more comes and goes, or one goes and another comes."""
+        """Replace a voter, add and remove a new one, or remove one and add another, depending on `how`."""
         async with self._turn:
             victim = self._member(victim)
             await self._wait_replicated()
@@ -90,7 +90,7 @@ class Changes:
                     await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
 
     def _member(self, name: NodeId) -> NodeId:
-        """That one, or another if it was replaced or removed while its turn had not come."""
+        """Return `name`, or another member if `name` was removed while the change was queued."""
         return name if name in self._cluster.nodes else min(self._cluster.nodes)
 
     async def _start_new(self, *options: str) -> NodeId:
@@ -99,7 +99,7 @@ class Changes:
         node = self._cluster.add(name)
         address = await self._proxy.add(name, node.peer_address)
         node.options = [*self._options, *options, "--peer-advertise", address]
-        node.environment[ENVIRONMENT] = str(trouble_path(self._cluster, name))
+        node.environment[ENVIRONMENT] = str(fault_path(self._cluster, name))
         node.start()
         return name
 
@@ -114,7 +114,7 @@ class Changes:
         await self._forget(name)
 
     async def _wait_replicated(self) -> None:
-        """Wait until each shard has all its copies, and none moves: only then can any node be spared."""
+        """Wait until all shards are fully replicated and none is moving, so that any node may be lost."""
         while self._cluster.sharding is not None:
             overview = await asyncio.to_thread(self._cluster.overview)
             if overview and not (overview.under_replicated or overview.moving or overview.planned):
@@ -127,7 +127,7 @@ class Changes:
         self._down.discard(name)
 
     async def _take_down(self, name: NodeId) -> NodeProcess:
-        """Kill it, and keep others from starting it again."""
+        """Kill a node, and prevent other tasks from restarting it."""
         await _wait(lambda: name not in self._down)
         self._down.add(name)
         node = self._cluster.nodes[name]
@@ -150,7 +150,7 @@ async def _wait(is_so: Callable[[], bool]) -> None:
 
 
 async def _directory_known(operator: Client, node: NodeId) -> None:
-    """Returns once all members know which data directory is the node's: they can't tell another from it before."""
+    """Wait until all members know the incarnation of `node`. Only then can they detect a wiped disk."""
     while True:
         members = await operator.members()
         row = members.find(node)

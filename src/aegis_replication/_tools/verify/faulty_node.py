@@ -1,7 +1,7 @@
-"""How does a node get a bad disk, bad clocks or too few files without privileges? This runs `aegis` with all of them.
+"""Run `aegis` with injected disk, clock and file descriptor faults, without privileges.
 
-Production code has no switch for it: the calls are replaced here, in a process of its own. The file named by
-AEGIS_VERIFY_TROUBLE holds a Trouble as JSON, and may change meanwhile; without the file all is well.
+Production code has no fault switches, so this launcher patches the calls in its own process. The file named by
+AEGIS_VERIFY_TROUBLE holds `NodeFaults` as JSON and may change at any time. A missing file means no faults.
 """
 
 import errno
@@ -27,8 +27,8 @@ if sys.platform != "win32":
     _FILES: Final = resource.getrlimit(resource.RLIMIT_NOFILE)
 
 
-class Trouble(msgspec.Struct, frozen=True):
-    """What is wrong with a node's disk, clocks and files."""
+class NodeFaults(msgspec.Struct, frozen=True):
+    """The faults injected into a node's disk, clocks and file descriptors."""
 
     flush_seconds: float = 0.0  # so much longer takes each flush
     full: Literal["", "growing", "writing"] = ""  # no file grows and none is made; or, as where every write takes new
@@ -40,21 +40,21 @@ class Trouble(msgspec.Struct, frozen=True):
     drift: float = 1.0  # so fast goes the clock of deadlines and leases, from now on
 
 
-def load(path: Path) -> Trouble:
-    """The trouble that a file holds."""
-    return msgspec.json.decode(path.read_bytes(), type=Trouble)
+def load(path: Path) -> NodeFaults:
+    """Read the faults from a file."""
+    return msgspec.json.decode(path.read_bytes(), type=NodeFaults)
 
 
-class Now:
-    """The trouble that the file names now."""
+class FaultFile:
+    """A cached view of a node's fault file."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._seen = -1
-        self._trouble = Trouble()
+        self._faults = NodeFaults()
 
-    def read(self) -> Trouble:
-        """Looked up anew whenever the file has changed."""
+    def read(self) -> NodeFaults:
+        """Return the current faults, reloading the file if it has changed."""
         try:
             changed = os.stat(self._path).st_mtime_ns
         except FileNotFoundError:
@@ -62,13 +62,13 @@ class Now:
         if changed != self._seen:
             self._seen = changed
             limit_files(False)  # or the file couldn't be read
-            self._trouble = Trouble() if changed < 0 else load(Path(self._path))
-            limit_files(self._trouble.few_files)
-        return self._trouble
+            self._faults = NodeFaults() if changed < 0 else load(Path(self._path))
+            limit_files(self._faults.few_files)
+        return self._faults
 
 
 def limit_files(is_limited: bool) -> None:
-    """The system refuses (EMFILE) whatever file, socket or pipe is opened from now on; or not any more."""
+    """Set or lift a limit that makes opening any further file, socket or pipe fail with EMFILE."""
     if sys.platform != "win32":
         soft, hard = _FILES
         if is_limited:
@@ -77,17 +77,17 @@ def limit_files(is_limited: bool) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-class TroubledFiles(RealFiles):
-    """The disk of a node in trouble."""
+class FaultyFiles(RealFiles):
+    """File operations with injected delays and errors."""
 
-    now: Now
+    fault_file: FaultFile
 
     def __init__(self) -> None:
         super().__init__()
         self._durable: set[int] = set()
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
-        if mode == "create" and self.now.read().full:
+        if mode == "create" and self.fault_file.read().full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
         handle = super().open(path, mode, dsync=dsync)
         if dsync:
@@ -99,78 +99,78 @@ class TroubledFiles(RealFiles):
         super().close(handle)
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
-        if self.now.read().unreadable:
+        if self.fault_file.read().unreadable:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return super().pread(handle, size, offset)
 
     def pwritev(self, handle: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        trouble = self.now.read()
-        if trouble.full == "writing" or (
-            trouble.full == "growing" and offset + sum(map(len, buffers)) > self.size(handle)
+        faults = self.fault_file.read()
+        if faults.full == "writing" or (
+            faults.full == "growing" and offset + sum(map(len, buffers)) > self.size(handle)
         ):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if trouble.flush_seconds and handle in self._durable:
-            time.sleep(trouble.flush_seconds)
+        if faults.flush_seconds and handle in self._durable:
+            time.sleep(faults.flush_seconds)
         super().pwritev(handle, buffers, offset)
 
     def allocate(self, handle: int, size: int) -> None:
-        if self.now.read().full and size > self.size(handle):
+        if self.fault_file.read().full and size > self.size(handle):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         super().allocate(handle, size)
 
     def sync(self, handle: int) -> None:
-        if seconds := self.now.read().flush_seconds:
+        if seconds := self.fault_file.read().flush_seconds:
             time.sleep(seconds)
         super().sync(handle)
 
 
-def trouble_wall_clock(now: Now) -> None:
-    """The wall clock is off, and too fast or too slow."""
+def patch_wall_clock(fault_file: FaultFile) -> None:
+    """Patch the wall clock to apply the injected offset and rate."""
     real_ns = time.time_ns
     began_ns = real_ns()
 
     def time_ns() -> int:
-        trouble = now.read()
+        faults = fault_file.read()
         here = real_ns()
-        return int(here + (here - began_ns) * (trouble.clock_rate - 1.0) + trouble.clock_seconds * 1e9)
+        return int(here + (here - began_ns) * (faults.clock_rate - 1.0) + faults.clock_seconds * 1e9)
 
     time.time_ns = time_ns
     time.time = lambda: time_ns() / 1e9
 
 
-class Drifting:
-    """A clock that never jumps, and goes as fast as the trouble says."""
+class DriftingClock:
+    """A monotonic clock that runs at the injected rate."""
 
-    def __init__(self, now: Now, real: Any) -> None:
-        self._now, self._real = now, real
+    def __init__(self, fault_file: FaultFile, real: Any) -> None:
+        self._fault_file, self._real = fault_file, real
         self._shown: dict[tuple[Any, ...], tuple[float, float]] = {}  # by clock: what it really was, and showed
 
     def read(self, *which: Any) -> float:
-        """Its time, in seconds."""
+        """Return the time in seconds."""
         here: float = self._real(*which)
         before, shown = self._shown.get(which, (here, here))
-        shown += (here - before) * self._now.read().drift
+        shown += (here - before) * self._fault_file.read().drift
         self._shown[which] = here, shown
         return shown
 
 
-def trouble_steady_clocks(now: Now) -> None:
-    """The clocks that deadlines and leases go by are too fast or too slow."""
-    time.monotonic = Drifting(now, time.monotonic).read
+def patch_monotonic_clocks(fault_file: FaultFile) -> None:
+    """Patch the clocks of deadlines and leases to apply the injected drift."""
+    time.monotonic = DriftingClock(fault_file, time.monotonic).read
     if sys.platform != "win32":
-        time.clock_gettime = Drifting(now, time.clock_gettime).read
+        time.clock_gettime = DriftingClock(fault_file, time.clock_gettime).read
 
 
-def trouble_disk(now: Now) -> None:
-    """Every file call of the node goes by TroubledFiles, and the flush helper is slow as well."""
-    TroubledFiles.now = now
-    vars(directory)["RealFiles"] = TroubledFiles
+def patch_disk(fault_file: FaultFile) -> None:
+    """Replace the node's file operations and flush helper with versions that inject faults."""
+    FaultyFiles.fault_file = fault_file
+    vars(directory)["RealFiles"] = FaultyFiles
     flush_helper.__file__ = str(Path(__file__).with_name("slow_flush_helper.py"))
 
 
 if __name__ == "__main__":
-    trouble_now = Now(os.environ[ENVIRONMENT])
-    trouble_disk(trouble_now)
-    trouble_wall_clock(trouble_now)
-    trouble_steady_clocks(trouble_now)
+    fault_file = FaultFile(os.environ[ENVIRONMENT])
+    patch_disk(fault_file)
+    patch_wall_clock(fault_file)
+    patch_monotonic_clocks(fault_file)
     runpy.run_module("aegis_replication.cli.main", run_name="__main__")

@@ -1,4 +1,4 @@
-"""What does a cluster do with ten times what it can take? Refuse what is too much, and stay as small as it was."""
+"""The overload fault: check that backpressure bounds a node's memory at ten times its capacity."""
 
 import asyncio
 from collections import Counter
@@ -9,24 +9,24 @@ from aegis_replication._client.client import connect
 from aegis_replication._tools.harness.processes import NodeProcess
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, Retryable
 
-TAKEN_BYTES_MAX: Final = 1024 * 1024
-"""So much a leader takes before it is committed, in a verification."""
+UNCOMMITTED_BYTES_MAX: Final = 1024 * 1024
+"""The leader's limit on uncommitted bytes during a verification."""
 
 GROWTH_BYTES_MAX: Final = 128 * 1024 * 1024
-"""A node that grows by more holds what it should have refused."""
+"""Memory growth above this limit counts as a failure of backpressure."""
 
 _TIMES: Final = 10
 _VALUE_BYTES: Final = 64 * 1024
 _KEYS: Final = 16
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 
 
 async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
-    """Keep ten times as much on its way as a leader may take; how many writes were done, refused, and not answered."""
+    """Keep ten times the leader's limit in flight, and return the number of writes by outcome."""
     loop = asyncio.get_running_loop()
     until = loop.time() + seconds
     value = bytes(_VALUE_BYTES)
-    came: Counter[str] = Counter(written=0, refused=0, unanswered=0)
+    outcomes: Counter[str] = Counter(written=0, refused=0, unanswered=0)
 
     async with connect(endpoints, cluster=cluster) as database:
 
@@ -34,24 +34,24 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
             while (left := until - loop.time()) > 0:
                 try:
                     await database.put(f"{{flood}}/{number % _KEYS}", value, timeout=left)  # all in one shard
-                    came["written"] += 1
+                    outcomes["written"] += 1
                 except Overloaded:
-                    came["refused"] += 1
+                    outcomes["refused"] += 1
                 except (Retryable, OutcomeUnknown, DeadlineExceeded):
-                    came["unanswered"] += 1
+                    outcomes["unanswered"] += 1
 
         async with asyncio.TaskGroup() as group:
-            for number in range(_TIMES * TAKEN_BYTES_MAX // _VALUE_BYTES):
+            for number in range(_TIMES * UNCOMMITTED_BYTES_MAX // _VALUE_BYTES):
                 group.create_task(press(number))
-    return came
+    return outcomes
 
 
 async def watch_growth(nodes: Sequence[NodeProcess], grown: Counter[str]) -> None:
-    """By how many bytes has each process grown at most since this began? Into `grown`, until cancelled."""
+    """Record each node's peak memory growth in `grown`, in bytes, until cancelled."""
     first: dict[int, int] = {}
     while True:
         for node in nodes:
             if node.is_running and (resident := node.resident_bytes()):
                 more = resident - first.setdefault(node.pid, resident)
                 grown[node.node] = max(grown[node.node], more)
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)

@@ -1,4 +1,4 @@
-"""In which form is a history of requests kept? JSON lines, one request each, that any program can write or judge.
+"""The history file format: JSON Lines with one request per line, which other programs can write or check.
 
     {"client": "c1", "key": "r0", "op": "put", "value": "17", "called_ns": 100, "returned_ns": 250, "outcome": "ok"}
 
@@ -43,7 +43,7 @@ class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
 
 
 class History:
-    """What happened, in the order of the answers."""
+    """The recorded requests, in order of completion."""
 
     __slots__ = ("records",)
 
@@ -51,17 +51,17 @@ class History:
         self.records: list[Record] = list(records)
 
     def count(self, outcome: Outcome) -> int:
-        """How many ended so."""
+        """Return the number of requests with this outcome."""
         return sum(record.outcome == outcome for record in self.records)
 
     def operations(self) -> Iterator[Operation]:
-        """As the checker takes them; those without effect aren't among them."""
+        """Yield the operations for the linearizability checker, omitting failed requests."""
         return (_operation(record) for record in self.records if record.outcome != "failed")
 
     def stalls(self) -> list[tuple[int, int]]:
-        """Each time between two answers that followed one another: from when to when, in nanoseconds.
+        """Return the (start, end) of each gap between consecutive responses, in nanoseconds.
 
-        Time in which no client was at work doesn't count. A client is, from its first request to its last.
+        Time without an active client is excluded. A client is active from its first request to its last.
         """
         first: dict[str, int] = {}
         last: dict[str, int] = {}
@@ -80,11 +80,11 @@ class History:
         return found[::-1]
 
     def longest_stall_ms(self) -> float:
-        """The longest time in which clients were at work and none was answered."""
+        """Return the longest time in which clients were active and none received a response."""
         return max((ended - began for began, ended in self.stalls()), default=0) / 1e6
 
     def save(self, path: Path) -> None:
-        """Write the file, whole or not at all."""
+        """Write the history to `path` atomically."""
         encode = msgspec.json.Encoder().encode
         with atomic_output(path) as file:
             for record in self.records:
@@ -92,7 +92,7 @@ class History:
 
 
 def load_history(path: Path) -> History:
-    """What `History.save` or another program wrote. Raises InvalidArgument, naming the line, for anything else."""
+    """Read a history file. If it is malformed, raise InvalidArgument with the line number."""
     decode = msgspec.json.Decoder(Record).decode
     history = History()
     try:
@@ -110,7 +110,7 @@ def load_history(path: Path) -> History:
                     record = decode(line)
                 except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                     raise InvalidArgument(f"{path}:{number}: not a request and its answer: {error}") from None
-                if why := _why_wrong(record):
+                if why := _validation_error(record):
                     raise InvalidArgument(f"{path}:{number}: {why}")
                 history.records.append(record)
     except OSError as error:
@@ -135,8 +135,8 @@ _RESULTS: Final[dict[Kind, tuple[type, ...]]] = {
 }
 
 
-def _why_wrong(record: Record) -> str:
-    """What no client can have seen; "" when all fits."""
+def _validation_error(record: Record) -> str:
+    """Return why `record` is invalid, or "" if it is valid."""
     for name in _NEEDS.get(record.op, ()):
         if getattr(record, name) is None:
             return f"a {record.op} without `{name}`"

@@ -1,4 +1,4 @@
-"""Is a history linearizable? One answer for the whole file, with the bound on the work that a hopeless one may cost."""
+"""Check a whole history for linearizability, with a bounded search."""
 
 import msgspec
 
@@ -7,14 +7,14 @@ from aegis_replication.simulation.checkers.linearizability import Undecided, che
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """What the checker says."""
+    """The result of the linearizability check."""
 
     linearizable: bool | None  # None: undecided, the history has too many orders to try
     why: str = ""
 
 
 def judge(history: History) -> Judgement:
-    """Look for one order per key that explains every answer (linearizability is local, so keys are judged apart)."""
+    """Search for a linearization of each key's operations. Linearizability is local, so keys are independent."""
     try:
         anomaly = check(history.operations())
     except Undecided as undecided:

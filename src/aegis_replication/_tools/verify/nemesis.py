@@ -1,4 +1,4 @@
-"""Who carries out the faults? Each on its own task, and at the end everything is made well again."""
+"""Inject scheduled faults, each in its own task, and heal the cluster afterwards."""
 
 import asyncio
 import os
@@ -13,8 +13,8 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.link_proxy import Path as Link
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
-from aegis_replication._tools.verify.changes import CLUSTER, Changes, trouble_path
-from aegis_replication._tools.verify.faulty_node import Trouble
+from aegis_replication._tools.verify.changes import CLUSTER, Changes, fault_path
+from aegis_replication._tools.verify.faulty_node import NodeFaults
 from aegis_replication._tools.verify.flood import GROWTH_BYTES_MAX, flood, watch_growth
 from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
@@ -28,22 +28,22 @@ Say = Callable[[str], None]
 
 
 class Nemesis:
-    """Strikes a cluster of processes whose peers talk by a proxy."""
+    """Injects faults into node processes whose peer connections pass through a proxy."""
 
     def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, say: Say = lambda _: None) -> None:
         self._cluster, self._proxy, self._say = cluster, proxy, say
-        # How often each kind was really done.
+        # The number of injected faults, by kind.
         self.done: Counter[str] = Counter()
-        # Nodes that ended by themselves, with their last words: on a bad disk they may, else they must not.
+        # The exit code and last log line of each node that exited by itself, as it may after a disk fault.
         self.ended: list[str] = []
-        # What no fault excuses.
+        # Violations that no injected fault explains.
         self.wrong: list[str] = []
-        # Killed, to be started again by whoever killed them.
+        # Killed nodes. Only the task that killed a node restarts it.
         self._down: set[NodeId] = set()
         self.watch = StallMonitor(cluster)
-        # How many faults of now are on a link; the last one to end makes it well.
+        # The number of active faults per link. A link heals when its count reaches zero.
         self._broken: Counter[Link] = Counter()
-        self._trouble: dict[NodeId, Trouble] = {}
+        self._faults: dict[NodeId, NodeFaults] = {}
         self._changes = Changes(cluster, proxy, self._down)
 
     @property
@@ -51,35 +51,35 @@ class Nemesis:
         return sorted(self._cluster.nodes)
 
     async def run(self, faults: Sequence[Fault]) -> None:
-        """All faults in their time; ends when the last is over. Then, and when cancelled, call `heal`."""
+        """Inject `faults` on schedule and wait until all have ended. Call `heal` afterwards, even if cancelled."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(self._restart_ended())
-            strikes = []
+            injections = []
             for fault in faults:
                 await asyncio.sleep(max(0.0, began + fault.at_s - loop.time()))
-                strikes.append(group.create_task(self._strike(fault), name=f"{fault.kind} {fault.how}".strip()))
-            if strikes:
-                _, hanging = await asyncio.wait(strikes, timeout=_HUNG_SECONDS)
-                for strike in hanging:
-                    self.wrong.append(f"{strike.get_name()} is not over after {_HUNG_SECONDS:.0f} s")
-                    strike.cancel()
+                injections.append(group.create_task(self._inject(fault), name=f"{fault.kind} {fault.how}".strip()))
+            if injections:
+                _, hanging = await asyncio.wait(injections, timeout=_HUNG_SECONDS)
+                for injection in hanging:
+                    self.wrong.append(f"{injection.get_name()} is not over after {_HUNG_SECONDS:.0f} s")
+                    injection.cancel()
             watching.cancel()
 
     async def heal(self) -> None:
-        """Nothing is wrong any more: all nodes run, all links and disks are good."""
+        """Clear all faults, and resume or restart all nodes."""
         self._proxy.heal()
         self._broken.clear()
         self.watch.silent.clear()
         for name in self._names:
-            trouble_path(self._cluster, name).unlink(missing_ok=True)
+            fault_path(self._cluster, name).unlink(missing_ok=True)
             self._signal(name, signal.SIGCONT)
         self.watch.paused.clear()
         self._down.clear()
         await asyncio.to_thread(self._cluster.start)
 
-    async def _strike(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         names = self._names
         victim = names[fault.victim % len(names)]
         if fault.hits_leader:
@@ -97,7 +97,7 @@ class Nemesis:
         told = f"{words} {victim} at {fault.at_s:.1f} s"
         self.watch.faults.append(told)
         try:
-            await _STRIKES[fault.kind](self, fault, victim, other)
+            await _INJECTORS[fault.kind](self, fault, victim, other)
         finally:
             self.watch.faults.remove(told)
 
@@ -127,19 +127,19 @@ class Nemesis:
             self._signal(victim, signal.SIGCONT)
 
     def _signal(self, name: NodeId, number: signal.Signals) -> None:
-        """Send it if the node runs."""
+        """Send a signal to a node if it is running."""
         node = self._cluster.nodes.get(name)
         if node is not None and node.is_running:
             os.kill(node.pid, number)
 
     async def _restart_ended(self) -> None:
-        """A node that ended by itself starts again a little later, as an operator or systemd would have it."""
+        """Restart each node that exits by itself after a short delay, as a supervisor would."""
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
             for name, node in self._cluster.nodes.items():
                 if node.is_running or name in self._down or node.process is None:
                     continue
-                words = f"{name} ended with exit code {node.process.poll()}: {node.last_words(1)}"
+                words = f"{name} ended with exit code {node.process.poll()}: {node.log_tail(1)}"
                 self.ended.append(words)
                 if "bug of ours" in words:
                     self.wrong.append(words)
@@ -187,9 +187,9 @@ class Nemesis:
             break_one(*link)
         await asyncio.sleep(s)
         self.watch.silent.subtract(links)
-        self._mend(links)
+        self._heal_links(links)
 
-    def _mend(self, links: Sequence[Link]) -> None:
+    def _heal_links(self, links: Sequence[Link]) -> None:
         for link in links:
             if self._broken[link] > 0:
                 self._broken[link] -= 1
@@ -204,46 +204,46 @@ class Nemesis:
             else:
                 self._proxy.slow(*link, bytes_per_second=fault.amount)
         await asyncio.sleep(fault.lasts_s)
-        self._mend(links)
+        self._heal_links(links)
 
     # --- disks, files and clocks ---
 
     async def _slow_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._troubled_for(victim, fault.lasts_s, flush_seconds=fault.amount)
+        await self._inject_for(victim, fault.lasts_s, flush_seconds=fault.amount)
 
     async def _full_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._troubled_for(victim, fault.lasts_s, full=fault.how)
+        await self._inject_for(victim, fault.lasts_s, full=fault.how)
 
     async def _unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        faults = [self._troubled_for(victim, fault.lasts_s, unreadable=True)]
+        faults = [self._inject_for(victim, fault.lasts_s, unreadable=True)]
         if fault.how == "starting":  # only then does a node read much
             faults.append(self._kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
         await asyncio.gather(*faults)
 
     async def _few_files(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._troubled_for(victim, fault.lasts_s, few_files=True)
+        await self._inject_for(victim, fault.lasts_s, few_files=True)
 
     async def _drift(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._troubled_for(victim, fault.lasts_s, drift=fault.amount)
+        await self._inject_for(victim, fault.lasts_s, drift=fault.amount)
 
     async def _clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         if fault.how == "jump":
-            await self._troubled_for(victim, fault.lasts_s, clock_seconds=fault.amount)
+            await self._inject_for(victim, fault.lasts_s, clock_seconds=fault.amount)
         else:
-            await self._troubled_for(victim, fault.lasts_s, clock_rate=fault.amount)
+            await self._inject_for(victim, fault.lasts_s, clock_rate=fault.amount)
 
-    async def _troubled_for(self, victim: NodeId, seconds: float, **what: float | str) -> None:
-        self._set_trouble(victim, **what)
+    async def _inject_for(self, victim: NodeId, seconds: float, **what: float | str) -> None:
+        self._set_faults(victim, **what)
         await asyncio.sleep(seconds)
-        well = msgspec.structs.asdict(Trouble())
-        self._set_trouble(victim, **{name: well[name] for name in what})
+        well = msgspec.structs.asdict(NodeFaults())
+        self._set_faults(victim, **{name: well[name] for name in what})
 
-    def _set_trouble(self, victim: NodeId, **what: float | str) -> None:
-        trouble = msgspec.structs.replace(self._trouble.get(victim, Trouble()), **what)
-        self._trouble[victim] = trouble
-        path = trouble_path(self._cluster, victim)
+    def _set_faults(self, victim: NodeId, **what: float | str) -> None:
+        faults = msgspec.structs.replace(self._faults.get(victim, NodeFaults()), **what)
+        self._faults[victim] = faults
+        path = fault_path(self._cluster, victim)
         unfinished = path.with_name(path.name + ".unfinished")
-        unfinished.write_bytes(msgspec.json.encode(trouble))
+        unfinished.write_bytes(msgspec.json.encode(faults))
         unfinished.replace(path)
 
     # --- members and load ---
@@ -262,11 +262,11 @@ class Nemesis:
         grown: Counter[str] = Counter()
         watching = asyncio.create_task(watch_growth([*self._cluster.nodes.values()], grown))
         try:
-            came = await flood(self._cluster.url, CLUSTER, fault.lasts_s)
+            outcomes = await flood(self._cluster.url, CLUSTER, fault.lasts_s)
         finally:
             watching.cancel()
         most = max(grown.values(), default=0)
-        answers = ", ".join(f"{count} {how}" for how, count in came.items())
+        answers = ", ".join(f"{count} {how}" for how, count in outcomes.items())
         self._say(f"  flood: {answers}; a node grew by {most / 2**20:.0f} MiB")
         if most > GROWTH_BYTES_MAX:
             self.wrong.append(f"a node grew by {most:,} bytes under a flood")
@@ -277,7 +277,7 @@ def _start(node: NodeProcess) -> None:
         node.start()
 
 
-_STRIKES: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable[None]]]] = {
+_INJECTORS: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable[None]]]] = {
     "kill": Nemesis._kill,
     "pause": Nemesis._pause,
     "partition": Nemesis._partition,

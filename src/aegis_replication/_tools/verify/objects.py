@@ -76,11 +76,11 @@ class ObjectClient:
                 self._objects.ended["refused"] += 1
 
     def _level(self) -> str:
-        """Draw the level of a call."""
+        """Choose a random consistency level."""
         return "quorum" if self._random.random() < 0.1 else "one"
 
     async def _increment(self, node: str) -> None:
-        """Count one up."""
+        """Increment the counter at `node`."""
         tally, level = self._objects.tally, self._level()
         try:
             with suppress(NotEverywhere):  # the increment stands

@@ -1,4 +1,4 @@
-"""What goes wrong in a verification, and when? A schedule drawn from the seed before anything starts."""
+"""Generate the fault schedule of a verification from its seed."""
 
 from collections.abc import Sequence
 from random import Random
@@ -13,16 +13,16 @@ KINDS: Final = (
     *("full-disk", "unreadable-disk", "wiped-disk", "clock", "drift", "members"),
 )
 NODES_MIN: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
-"""What needs others: a link, or a majority without the one that it strikes."""
+"""The minimum cluster size for faults that need a link, or a majority without the victim."""
 
 GAP_SECONDS: Final = 1.2  # mean, between the beginnings of two faults
 CALM_SECONDS: Final = 1.0  # before the first
-SIDEWAYS: Final = ("isolated", "halves", "one-way", "one-way-to-all", "one-link", "ring", "reset", "flapping")
-"""Varieties of partition. Links are held, so that nobody is told; only "reset" tells both sides."""
+PARTITION_VARIANTS: Final = ("isolated", "halves", "one-way", "one-way-to-all", "one-link", "ring", "reset", "flapping")
+"""The partition variants. Only "reset" closes connections; the others silently withhold data."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One thing that goes wrong. `victim` is drawn, but the leader is struck instead when `hits_leader`."""
+    """One scheduled fault. If `hits_leader` is set, it targets the current leader instead of `victim`."""
 
     kind: str
     at_s: float  # since the clients began
@@ -37,7 +37,7 @@ class Fault(msgspec.Struct, frozen=True):
 def draw_faults(
     random: Random, kinds: Sequence[str], *, seconds: float, nodes: int, election_timeout_s: float
 ) -> tuple[Fault, ...]:
-    """A schedule for so many seconds; every kind occurs if there is time for it. Raises InvalidArgument."""
+    """Return a schedule of length `seconds`. If time allows, every kind occurs. Raises InvalidArgument."""
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown:
         raise InvalidArgument(f"--faults {','.join(unknown)}: no such fault; there are {', '.join(KINDS)}")
@@ -64,7 +64,7 @@ def _draw(random: Random, kind: str, at_s: float, seconds: float, nodes: int, el
         case "pause":
             lasts_s = election_timeout_s * 20.0 ** random.random()  # 1 to 20 election timeouts
         case "partition":
-            how = random.choice(SIDEWAYS)
+            how = random.choice(PARTITION_VARIANTS)
             amount = election_timeout_s * random.uniform(0.5, 1.5)  # of one state of a flapping link
         case "slow-link":
             how = random.choice(("delay", "throttle"))

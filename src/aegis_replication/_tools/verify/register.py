@@ -1,4 +1,4 @@
-"""What do the clients of a verification do? Registers: a few keys that many clients read, set, compare and count up."""
+"""The workload "register": many clients get, put, compare-and-set and increment a few keys."""
 
 import asyncio
 import time
@@ -11,14 +11,14 @@ from aegis_replication._tools.verify.history import History, Kind, Outcome, Reco
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
 TIMEOUT_SECONDS: Final = 10.0
-"""After that a request has an unknown outcome. Long, since each of those makes a history harder to judge."""
+"""The request timeout. It is long because each unknown outcome makes the history more expensive to check."""
 
 PAUSE_SECONDS_MAX: Final = 0.02
 _VALUES_APART: Final = 1_000  # every put and cas writes a number of its own, far enough from the next for increments
 
 
 class RegisterClient:
-    """One client: one request at a time, at random, over a connection and a session of its own."""
+    """A client that sends one random request at a time, with its own connection and session."""
 
     def __init__(self, name: str, database: Client, keys: Sequence[str], history: History, random: Random) -> None:
         self.name = name
@@ -26,23 +26,23 @@ class RegisterClient:
         self._keys = keys
         self._history = history
         self._random = random
-        # What each key held when this client last saw it: a cas that expects it has a chance.
+        # The last value seen for each key, used as the expected value of a compare-and-set.
         self._seen: dict[str, str | None] = {}
         self._written = 0
         self._is_ending = False
 
     def end(self) -> None:
-        """Begin nothing new."""
+        """Stop after the current request."""
         self._is_ending = True
 
     async def run(self) -> None:
-        """Until `end`."""
+        """Send requests until `end` is called."""
         while not self._is_ending:
             await self.ask(self._random.choice(self._keys))
             await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
 
     async def ask(self, key: str) -> None:
-        """One request."""
+        """Send and record one random request for `key`."""
         chance = self._random.random()
         if chance < 0.4:
             await self.read(key)
@@ -54,7 +54,7 @@ class RegisterClient:
             await self._increment(key)
 
     async def read(self, key: str) -> None:
-        """A linearizable read."""
+        """Perform and record a linearizable read."""
 
         async def get() -> Result:
             found = await self._database.get(key)
@@ -99,7 +99,7 @@ class RegisterClient:
         await self._record(key, "increment", increment(), by=1)
 
     def _new_value(self) -> str:
-        """A number that no other write of any client writes."""
+        """Return a value that is unique across all clients."""
         self._written += 1
         return str((int(self.name[1:]) * 10_000_000 + self._written) * _VALUES_APART)
 

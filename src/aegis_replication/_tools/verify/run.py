@@ -1,4 +1,4 @@
-"""Does a cluster of real processes stay linearizable under real faults? Start, load, harm, heal, judge."""
+"""Run a verification: start a cluster, inject faults under load, heal it, and check the results."""
 
 import asyncio
 import sys
@@ -16,9 +16,9 @@ from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication._tools.verify.bank import Bank, BankClient
-from aegis_replication._tools.verify.changes import CLUSTER, trouble_path
+from aegis_replication._tools.verify.changes import CLUSTER, fault_path
 from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
-from aegis_replication._tools.verify.flood import TAKEN_BYTES_MAX
+from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX
 from aegis_replication._tools.verify.history import History
 from aegis_replication._tools.verify.judgement import Judgement, judge
 from aegis_replication._tools.verify.nemesis import Nemesis
@@ -31,20 +31,20 @@ from aegis_replication.transport.kinds import TransportKind
 
 ELECTION_TIMEOUT_MS: Final = (150, 300)
 HEARTBEAT_MS: Final = 50
-LEVEL_SECONDS: Final = 60.0
-"""After healing all nodes must have applied the same within this time, or the cluster counts as not live."""
+CATCH_UP_SECONDS: Final = 60.0
+"""The time for all nodes to catch up after healing. Exceeding it is a liveness failure."""
 
 _SETTINGS: Final = {
     "AEGIS_RAFT__ELECTION_TIMEOUT_MIN": str(ELECTION_TIMEOUT_MS[0]),
     "AEGIS_RAFT__ELECTION_TIMEOUT_MAX": str(ELECTION_TIMEOUT_MS[1]),
     "AEGIS_RAFT__HEARTBEAT_INTERVAL": str(HEARTBEAT_MS),
     "AEGIS_RAFT__SNAPSHOT_THRESHOLD": "500",  # so that snapshots and followers behind them are part of every run
-    "AEGIS_RAFT__MAX_UNCOMMITTED_BYTES": str(TAKEN_BYTES_MAX),
+    "AEGIS_RAFT__MAX_UNCOMMITTED_BYTES": str(UNCOMMITTED_BYTES_MAX),
 }
 
 
 class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What `aegis verify` is asked to do."""
+    """The options of `aegis verify`."""
 
     nodes: int = 3
     clients: int = 6
@@ -59,7 +59,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a verification, whatever its clients did. The keys are part of what scripts may rely on."""
+    """The results common to all workloads. The field names are a stable interface for scripts."""
 
     live: bool  # level within 60 s after all was made well again
     clean: bool  # no node ended by a bug of ours, grew without bound, or left a change of members undone
@@ -74,12 +74,12 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_good(self) -> bool:
-        """Whether all promises were kept."""
+        """Whether all checks passed."""
         return self.live and self.clean
 
 
 class VerifyReport(Report, frozen=True, kw_only=True):
-    """What came of clients that read and write registers."""
+    """The results of the register workload."""
 
     operations: int
     ok: int
@@ -97,7 +97,7 @@ class VerifyReport(Report, frozen=True, kw_only=True):
 
 
 class BankReport(Report, frozen=True, kw_only=True):
-    """What came of clients that move money between accounts."""
+    """The results of the bank workload."""
 
     committed: int  # transactions
     aborted: int  # surely without effect: conflicts, or nobody led
@@ -114,7 +114,7 @@ class BankReport(Report, frozen=True, kw_only=True):
 
 
 class ObjectReport(Report, frozen=True, kw_only=True):
-    """The outcome of clients that change a counter and a set at any node."""
+    """The results of the CRDT workload."""
 
     updates: int  # acknowledged
     removed: int  # of them, elements removed
@@ -138,17 +138,17 @@ class ObjectReport(Report, frozen=True, kw_only=True):
 async def verify(
     plan: VerifyPlan, directory: Path, say: Callable[[str], None], *, faults: Sequence[Fault] | None = None
 ) -> tuple[Report, History]:
-    """Run one verification; its report and its history. Raises AegisError when it can't be run.
+    """Run one verification, and return its report and history. Raises AegisError if it can't run.
 
-    `faults` is a schedule of the caller's own, instead of one drawn from the plan.
+    If `faults` is given, it replaces the schedule generated from the plan.
     """
     _validate(plan)
     run = _Run(plan, directory, say, faults)
     async with AsyncExitStack() as stack:
         stack.callback(run.cluster.kill_all)
         await run.start(stack)
-        await run.load_and_harm(stack)
-        not_live = await run.settle(stack)
+        await run.run_workload(stack)
+        not_live = await run.converge(stack)
     if run.objects is not None:
         return run.report_of_objects(run.objects, not_live), run.history
     if run.bank is not None:
@@ -181,7 +181,7 @@ def _drawn(plan: VerifyPlan) -> Sequence[Fault]:
 
 
 class _Run:
-    """One verification on its way."""
+    """The state of a running verification."""
 
     def __init__(
         self, plan: VerifyPlan, directory: Path, say: Callable[[str], None], faults: Sequence[Fault] | None
@@ -199,7 +199,7 @@ class _Run:
         )
         self.proxy = LinkProxy({name: node.peer_address for name, node in self.cluster.nodes.items()})
         for name, node in self.cluster.nodes.items():
-            node.environment[ENVIRONMENT] = str(trouble_path(self.cluster, name))
+            node.environment[ENVIRONMENT] = str(fault_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say)
         self.history = History()
         self.clients: list[RegisterClient | BankClient | ObjectClient] = []
@@ -208,7 +208,7 @@ class _Run:
         self._first_term = self._last_term = 0
 
     async def start(self, stack: AsyncExitStack) -> None:
-        """All nodes run, and one leads."""
+        """Start the proxy and the nodes, and wait for a leader."""
         await self.proxy.start()
         stack.push_async_callback(self.proxy.stop)
         for node in self.cluster.nodes.values():
@@ -223,8 +223,8 @@ class _Run:
             async with self._connect() as operator:
                 await operator.set_lease(True)
 
-    async def load_and_harm(self, stack: AsyncExitStack) -> None:
-        """Clients at work while the faults strike; then all is made well and the clients end."""
+    async def run_workload(self, stack: AsyncExitStack) -> None:
+        """Run the clients while faults are injected, then heal the cluster and stop the clients."""
         watching = asyncio.create_task(self.nemesis.watch.run())
         stack.callback(watching.cancel)
         plan = self.plan
@@ -256,21 +256,21 @@ class _Run:
             for client in self.clients:
                 client.end()
 
-    async def settle(self, stack: AsyncExitStack) -> str:
-        """Wait until all nodes are level, and read every key once more; why not, if that doesn't come about."""
+    async def converge(self, stack: AsyncExitStack) -> str:
+        """Wait until all nodes have caught up, and read every key again. Return the liveness failure, or ""."""
         self.say("healed; waiting until all nodes are level")
         if self.objects is not None:
-            await self.objects.converge(await stack.enter_async_context(self._connect()), LEVEL_SECONDS)
+            await self.objects.converge(await stack.enter_async_context(self._connect()), CATCH_UP_SECONDS)
         try:
             if self.plan.shards is not None:
-                await asyncio.to_thread(self.cluster.wait_at_rest, timeout=LEVEL_SECONDS)
-            await asyncio.to_thread(self.cluster.wait_caught_up, timeout=LEVEL_SECONDS)
+                await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
+            await asyncio.to_thread(self.cluster.wait_caught_up, timeout=CATCH_UP_SECONDS)
         except Unavailable as error:
             return str(error)
         database = await stack.enter_async_context(self._connect())
         if self.bank is not None:
-            if not await _is_settled(database):
-                return f"transactions are still unsettled {LEVEL_SECONDS:.0f} s after healing"
+            if not await _wait_resolved(database):
+                return f"transactions are still unsettled {CATCH_UP_SECONDS:.0f} s after healing"
             await self.bank.audit(database)
         elif self.objects is None:
             keys = [f"r{number}" for number in range(self.plan.keys)]
@@ -288,7 +288,7 @@ class _Run:
         return sum((await asyncio.to_thread(self.cluster.terms)).values())
 
     def report(self, judgement: Judgement, not_live: str) -> VerifyReport:
-        """The figures of registers."""
+        """Return the report of the register workload."""
         history = self.history
         stall = explain(history.stalls(), self.nemesis.watch.moments)
         return VerifyReport(
@@ -305,7 +305,7 @@ class _Run:
         )
 
     def report_of_bank(self, bank: Bank, not_live: str) -> BankReport:
-        """The figures of a bank."""
+        """Return the report of the bank workload."""
         return BankReport(
             committed=bank.ended["committed"],
             aborted=bank.ended["aborted"],
@@ -319,7 +319,7 @@ class _Run:
         )
 
     def report_of_objects(self, objects: Objects, not_live: str) -> ObjectReport:
-        """Return the figures of objects."""
+        """Return the report of the CRDT workload."""
         ended, verdict = objects.ended, objects.verdict
         return ObjectReport(
             updates=ended["updates"],
@@ -339,7 +339,7 @@ class _Run:
         )
 
     def _common(self, wrong: str, not_live: str) -> dict[str, Any]:
-        """What every report has; `wrong` is what the clients saw."""
+        """Return the fields common to all reports. `wrong` describes the violation that clients observed."""
         plan = self.plan
         return {
             "live": not not_live,
@@ -355,9 +355,9 @@ class _Run:
         }
 
 
-async def _is_settled(database: Client) -> bool:
-    """Wait until no shard holds a lock or a record; returns False if some still do after LEVEL_SECONDS."""
-    until = time.monotonic() + LEVEL_SECONDS
+async def _wait_resolved(database: Client) -> bool:
+    """Wait until no shard holds a lock or a transaction record. Return False on timeout."""
+    until = time.monotonic() + CATCH_UP_SECONDS
     while (found := await database.unsettled_transactions()).transactions or found.silent_shards:
         if time.monotonic() > until:
             return False
@@ -366,7 +366,7 @@ async def _is_settled(database: Client) -> bool:
 
 
 def faults_of(text: str, workload: str = "register") -> tuple[str, ...]:
-    """The kinds named in "kill,pause", each once; "none" and "all" are words of their own."""
+    """Parse `--faults` (a list such as "kill,pause", or "none" or "all") into distinct fault kinds."""
     if text == "none":
         return ()
     if text == "all" and workload == "crdt":

@@ -1,6 +1,6 @@
-"""How is a flush beside the node made slow? As storage/flush_helper.py, which it loads, after a pause.
+"""A wrapper around storage/flush_helper.py that delays each background flush.
 
-Run as that one is, isolated and without this package in reach, so the pause is found in the file by hand.
+Like that helper, it runs in isolated mode and can't import this package, so it parses the fault file itself.
 """
 
 import importlib.util
@@ -21,7 +21,7 @@ _flush_one = helper.flush_one
 
 
 def flush_late(descriptor: int) -> None:
-    """As flush_one, after the pause that the file names."""
+    """Sleep for the delay in the fault file, then flush."""
     try:
         with open(os.environ["AEGIS_VERIFY_TROUBLE"], encoding="utf-8") as file:
             time.sleep(json.load(file)["flush_seconds"])

@@ -1,4 +1,4 @@
-"""The longest time without an answer: its faults, and whether a majority of nodes was alive and connected."""
+"""Find the longest stall, the faults active during it, and whether a majority was available."""
 
 import asyncio
 import time
@@ -14,12 +14,12 @@ from aegis_replication._client.rpc.blocking import ask_status
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
 from aegis_replication.errors import AegisError
 
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 _ASK_SECONDS: Final = 1.0
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """What was so from `at_ns` on, on the clock of the clients, until the next moment."""
+    """The cluster's condition from `at_ns`, on the clients' clock, until the next moment."""
 
     at_ns: int
     has_majority: bool  # more than half of the nodes were alive and each could reach the others
@@ -27,7 +27,7 @@ class Moment(msgspec.Struct, frozen=True):
 
 
 class Stall(msgspec.Struct, frozen=True):
-    """The longest time in which clients were at work and none was answered."""
+    """The longest time in which clients were active and none received a response."""
 
     ms: float = 0.0
     faults: tuple[str, ...] = ()  # that were in force at some time of it, in the order in which they began
@@ -36,7 +36,7 @@ class Stall(msgspec.Struct, frozen=True):
 
 
 def explain(stalls: Iterable[tuple[int, int]], moments: Sequence[Moment]) -> Stall:
-    """The longest of `stalls`, each from when to when in nanoseconds, and what `moments` say of it."""
+    """Describe the longest of `stalls`, which are (start, end) pairs in nanoseconds, using `moments`."""
     stalls = sorted(stalls)
     if not stalls:
         return Stall()
@@ -51,7 +51,7 @@ def explain(stalls: Iterable[tuple[int, int]], moments: Sequence[Moment]) -> Sta
 
 
 def _spans(moments: Sequence[Moment]) -> list[tuple[Moment, int]]:
-    """Each moment, and when it was over."""
+    """Return each moment with its end time."""
     if not moments:
         return []
     forever = 2**63
@@ -59,7 +59,7 @@ def _spans(moments: Sequence[Moment]) -> list[tuple[Moment, int]]:
 
 
 def _majorities(moments: Sequence[Moment]) -> list[tuple[int, int]]:
-    """From when to when a majority was there without a break."""
+    """Return the intervals in which a majority was continuously available."""
     found: list[tuple[int, int]] = []
     for moment, until in _spans(moments):
         if not moment.has_majority:
@@ -72,7 +72,7 @@ def _majorities(moments: Sequence[Moment]) -> list[tuple[int, int]]:
 
 
 def _longest_overlap(ones: Sequence[tuple[int, int]], others: Sequence[tuple[int, int]]) -> int:
-    """The longest time that is in a span of both; the spans of each are in order and apart."""
+    """Return the longest overlap between two sorted lists of disjoint intervals."""
     longest = at = 0
     for began, ended in ones:
         while at < len(others) and others[at][1] <= began:
@@ -95,7 +95,7 @@ def has_majority(
 
 
 class StallMonitor:
-    """Notes what is so while faults strike. Whoever strikes keeps `faults`, `paused`, `silent` and `wiped` true."""
+    """Records the cluster's condition over time. The nemesis updates `faults`, `paused`, `silent` and `wiped`."""
 
     def __init__(self, cluster: LocalProcesses) -> None:
         self._cluster = cluster
@@ -108,18 +108,18 @@ class StallMonitor:
         self._asking: dict[NodeId, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Look again and again, until cancelled."""
+        """Poll the cluster's condition until cancelled."""
         try:
             while True:
                 self.look(time.monotonic_ns())
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
         finally:
             for asking in self.asking:
                 asking.cancel()
 
     @property
     def asking(self) -> list[asyncio.Task[None]]:
-        """The questions whether a node has started."""
+        """The pending status requests to nodes that are starting."""
         return [*self._asking.values()]
 
     def look(self, now_ns: int) -> None:
@@ -132,7 +132,7 @@ class StallMonitor:
             self.moments.append(moment)
 
     def _is_alive(self, name: NodeId, node: NodeProcess) -> bool:
-        """Whether it runs, has answered since its start, and isn't paused or wiped."""
+        """Return whether a node is running, has responded since its start, and is neither paused nor wiped."""
         if not node.is_running or self.paused[node.pid] > 0 or self.wiped[name] > 0:
             return False
         if self._answered.get(name) == node.pid:
@@ -147,6 +147,6 @@ class StallMonitor:
             await asyncio.to_thread(ask_status, self._cluster.url_of(node), timeout=_ASK_SECONDS)
             self._answered[name] = pid
         except AegisError:
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         finally:
             del self._asking[name]

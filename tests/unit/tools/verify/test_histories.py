@@ -171,9 +171,9 @@ def test_check_exits_with_0_for_a_good_one(tmp_path: Path, capfdbinary: pytest.C
 
     code = main(["verify", "--check", str(path), "-o", "json"])
 
-    figures = json.loads(capfdbinary.readouterr()[0])
+    metrics = json.loads(capfdbinary.readouterr()[0])
     assert code == 0
-    assert (figures["operations"], figures["ok"], figures["linearizable"]) == (8, 8, True)
+    assert (metrics["operations"], metrics["ok"], metrics["linearizable"]) == (8, 8, True)
 
 
 def test_one_that_has_too_many_orders_is_undecided_and_exits_with_1(

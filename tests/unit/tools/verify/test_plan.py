@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication._tools.verify.plan import KINDS, SIDEWAYS, Fault, draw_faults
+from aegis_replication._tools.verify.plan import KINDS, PARTITION_VARIANTS, Fault, draw_faults
 from aegis_replication._tools.verify.run import VerifyPlan, faults_of, verify
 from aegis_replication.errors import InvalidArgument
 
@@ -37,7 +37,7 @@ def test_pauses_last_one_to_twenty_election_timeouts() -> None:
 
 
 def test_every_variety_of_partition_is_drawn() -> None:
-    assert {fault.how for fault in drawn(4, "partition", seconds=500.0)} == set(SIDEWAYS)
+    assert {fault.how for fault in drawn(4, "partition", seconds=500.0)} == set(PARTITION_VARIANTS)
 
 
 def test_what_needs_a_majority_without_its_victim_is_refused_to_fewer_nodes(tmp_path: Path) -> None:
