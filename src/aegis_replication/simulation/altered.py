@@ -1,4 +1,4 @@
-"""One replica's state changes without a command, as when a bit turns in memory: the others must notice, and mend it."""
+"""Fault: one replica's state is corrupted in memory. The cluster must detect the divergence so it can be repaired."""
 
 from random import Random
 from typing import Final
@@ -17,16 +17,16 @@ from aegis_replication.simulation.plan import Plan
 COUNTED: Final = ("states_compared", "state_altered")
 
 NOTICED_WITHIN: Final = 10.0
-"""Times the pause between two comparisons: how long a difference may stay unnoticed."""
+"""How long a divergence may stay undetected, in comparison intervals."""
 
 
 def compare_every_ms(random: Random) -> float:
-    """How often the replicas of a run compare their states; never in most runs, so that these stay as they are."""
+    """Draw the interval between state comparisons. In most runs it is infinite, which disables them."""
     return random.choice((40.0, 150.0, 600.0)) if random.random() < 0.15 else float("inf")
 
 
 def about_altered_states(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which nothing else goes wrong, and a follower that never leads has its state altered."""
+    """Return `plan`, or sometimes a plan whose only fault corrupts the state of a follower with priority 0."""
     if random.random() >= 0.06:
         return plan
     return msgspec.structs.replace(
@@ -42,7 +42,7 @@ def about_altered_states(plan: Plan, random: Random) -> Plan:
 
 
 class AlteredState:
-    """Alters the state of node "a", waits until it is named, and has it filled again."""
+    """Corrupts the state of node "a", waits for the divergence to be reported, then wipes and re-adds the node."""
 
     __slots__ = ("_cluster", "_every_ms", "_is_over", "_operator", "_random")
 
@@ -52,7 +52,7 @@ class AlteredState:
         self._is_over = False
 
     def begin(self) -> None:
-        """Strike some time after the beginning, when another node leads."""
+        """Schedule the corruption for a time when another node leads."""
         self._cluster.clock.after(self._random.uniform(200.0, 2_000.0), self._alter)
 
     def _alter(self) -> None:
@@ -65,7 +65,7 @@ class AlteredState:
         cluster.clock.after(NOTICED_WITHIN * self._every_ms + 500.0, self._judge, host)
 
     def _judge(self, host: Host) -> None:
-        """By now the difference is known to all that can be asked, and to nobody's harm."""
+        """Check that every node reports `host`, and only `host`, as divergent. Then start the repair."""
         for other in self._cluster.hosts.values():
             if list(_comparison(other).differing) != [host.node]:
                 named = ", ".join(_comparison(other).differing) or "nobody"
@@ -84,7 +84,7 @@ class AlteredState:
         self._is_over = True
 
     def settle(self) -> None:
-        """Wait until the node is filled, and nobody is called different any more."""
+        """Wait until the node is re-added and no node reports a divergence."""
         hosts = self._cluster.hosts.values()
         self._cluster.wait_until(
             lambda: self._is_over and not any(_comparison(host).differing for host in hosts), "state that is mended"

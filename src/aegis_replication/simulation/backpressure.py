@@ -1,4 +1,4 @@
-"""What if followers hang while clients press? A leader takes what it has room for, and no more."""
+"""Fault: followers hang under heavy client load, so the leader must apply backpressure."""
 
 from collections.abc import Callable
 from random import Random
@@ -16,7 +16,7 @@ COUNTED: Final = ("followers_hung", "command_refused")
 
 
 def about_pressure(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which a leader soon has as much on its hands as it may have."""
+    """Return `plan`, or sometimes a plan with low limits that quickly trigger backpressure."""
     if random.random() >= 0.1:
         return plan
     limits = {"max_uncommitted_bytes": random.choice((1500, 4000)), "max_unapplied_bytes": random.choice((1500, 4000))}
@@ -31,18 +31,18 @@ def about_pressure(plan: Plan, random: Random) -> Plan:
 
 
 class Pressure:
-    """Stops all followers of a leader for a while, and has clients ask that leader for far more than its limit."""
+    """Pauses a leader's followers while clients send the leader far more than its limit."""
 
     __slots__ = ("_cluster", "_later", "_random")
 
     def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None]) -> None:
         self._cluster = cluster
         self._random = random
-        # later(delay_ms, action, *arguments): not when all trouble is over by then.
+        # later(delay_ms, action, *arguments) schedules an action, which is skipped if the faults have ended.
         self._later: Callable[..., Any] = later
 
     def begin(self) -> None:
-        """The followers hang, except for one now and then, whose answers make no majority of five."""
+        """Pause the followers. In a cluster of five, one sometimes keeps running, which is too few for a majority."""
         hosts = [host for host in self._cluster.hosts.values() if host.is_up]
         leading = [host for host in hosts if host.replica(GROUP).raft.is_leader]
         if len(leading) != 1 or len(hosts) < 3:

@@ -1,4 +1,4 @@
-"""Is a backup worth anything? Some are taken while trouble goes on, and at the end a new cluster begins from one."""
+"""Backups taken during faults, and the restore of the newest one into a new cluster at the end of a run."""
 
 from random import Random
 from typing import Final
@@ -27,12 +27,12 @@ _PAUSE_MS: Final = 300.0  # at most, between two backups
 
 
 def are_taken(groups: int, random: Random) -> bool:
-    """Does somebody take backups in this run?"""
+    """Draw whether this run takes backups."""
     return groups == 1 and random.random() < 0.15
 
 
 class Clerk:
-    """Takes one backup after another, as `Client.backup` does, and keeps the newest on a disk of his own."""
+    """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
 
     # fmt: off
     __slots__ = ("_cluster", "_file", "_head", "_is_over", "_offset", "_operator", "_random", "_since", "disk",
@@ -44,28 +44,28 @@ class Clerk:
         self._operator = cluster.add_operator()
         self.disk = SimulatedDisk(random)
         self._file = BackupWriter(_FILE, overwrite=True, files=self.disk)
-        self._head: BackupHead | None = None  # of the one that is being taken
+        self._head: BackupHead | None = None  # of the backup in progress
         self._offset = 0
-        self._since = 0  # what was acknowledged before it was asked for
+        self._since = 0  # the highest index acknowledged before the backup was requested
         self._is_over = False
-        # The last entry in the file that is whole.
+        # The last entry of the newest complete backup.
         self.newest: EntryId | None = None
 
     def begin(self) -> None:
-        """Some time after the cluster has begun."""
+        """Schedule the first backup."""
         self._cluster.clock.after(_PAUSE_MS * self._random.random(), self._choose)
 
     def end(self) -> None:
-        """The one under way is the last."""
+        """Start no further backups."""
         self._is_over = True
 
     @property
     def is_idle(self) -> bool:
-        """Is none under way?"""
+        """Whether `end` was called and no backup is in progress."""
         return self._is_over and self._operator.is_idle
 
     def _choose(self) -> None:
-        """Ask whoever leads; or a leader that is cut off from all others, when one of them may lead already."""
+        """Request a backup from the leader. Sometimes isolate the leader first, until it may have been replaced."""
         cluster, random = self._cluster, self._random
         leading = [host for host in cluster.hosts.values() if host.is_up and host.leads]
         if self._is_over or not leading or random.random() < 0.5:
@@ -94,11 +94,11 @@ class Clerk:
             self._ask(wire.encode_backup_read(snapshot, 0))
         elif done and self._keep(wire.decode_backup_read(question.body)[0]):
             return
-        else:  # nobody had time, or the one who had it hasn't any more
+        else:  # the request timed out, or the snapshot is gone
             self._cluster.clock.after(_PAUSE_MS * self._random.random(), self._choose)
 
     def _keep(self, snapshot: EntryId) -> bool:
-        """Write down what came and ask for more; False when there is no more, or none of the same file."""
+        """Write the received chunk and request the next. Return False if the backup has ended or failed."""
         total, data, cluster, node = self._operator.answer
         head = BackupHead(cluster, node, GROUP, snapshot.term, snapshot.index, 0, total, __version__)
         if not data or self._head not in (None, head):
@@ -113,7 +113,7 @@ class Clerk:
             return True
         try:
             self._file.finish()
-        except CorruptBackup:  # the leader's own file is damaged: the next backup is of another one
+        except CorruptBackup:  # the leader's snapshot is corrupt; the next backup uses another
             return False
         self.newest = snapshot
         self._cluster.faults["backup_taken"] += 1
@@ -133,9 +133,9 @@ class Clerk:
 
 
 def begin_anew(cluster: Cluster, clerk: Clerk, workload: Workload, random: Random) -> None:
-    """Every node is lost, and another cluster begins from the newest backup, with that state and those sessions.
+    """Retire all nodes and restore the newest backup, with its state and sessions, into a new cluster.
 
-    Raises InvariantBroken: also when a command that was applied before the backup is applied once more.
+    Raises InvariantBroken if the restore is wrong, for example if a retried command is applied again.
     """
     if clerk.newest is None:
         return
@@ -164,7 +164,7 @@ def begin_anew(cluster: Cluster, clerk: Clerk, workload: Workload, random: Rando
 
 
 def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
-    """The newest command of each client that was answered and is in the backup, as it may be sent again."""
+    """Return each session's newest acknowledged command in the backup, encoded as a retry."""
     newest: dict[bytes, bytes] = {}
     model = cluster.watch.machines[GROUP].model
     for pending, _ in cluster.journal.answered:
@@ -175,7 +175,7 @@ def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
 
 
 def _restore(cluster: Cluster, clerk: Clerk, snapshot: EntryId, random: Random) -> NodeId:
-    """A machine whose disk holds nothing but the backup becomes the first node."""
+    """Restore the backup on a new host, start it as the first node, and return its name."""
     host = cluster.add_node()
     cluster.wipe(host.node)
     restored = restoring.restore(

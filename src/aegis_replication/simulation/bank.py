@@ -13,23 +13,23 @@ ACCOUNTS: Final = tuple(b"account/%d" % number for number in range(4))
 OPENING_BALANCE: Final = 100
 
 View = dict[bytes, tuple[int, int]]
-"""What a transaction has read: balance and version of each account; version 0 where there is none yet."""
+"""A transaction's read set: the balance and version of each account. Version 0 means that the account is absent."""
 
 
 def is_bank(random: Random) -> bool:
-    """One run in ten plays a bank."""
+    """Draw whether this run uses the bank workload, as one in ten does."""
     return random.random() < 0.1
 
 
 class BankAsk(Ask, frozen=True):
-    """A step of one client's transaction. No register's history has it: the sum of all accounts is what is judged."""
+    """One request of a transaction. It is checked by the sum of all accounts, not by a per-key history."""
 
     client: int = 0
     audited: int | None = None  # of a commit: the sum that its transaction read
 
 
 class BankWorkload:
-    """Transactions as the client makes them: reads, then one batch whose conditions are what was read."""
+    """Generates optimistic transactions as the client does: reads, then one batch conditional on those reads."""
 
     __slots__ = ("_groups", "_views")
 
@@ -38,7 +38,7 @@ class BankWorkload:
         self._views: dict[int, View] = {}  # of each client's transaction
 
     def choose(self, client: Client, random: Random) -> Ask:
-        """The next step of the client's transaction: another read, or its commit."""
+        """Return the next request of the client's transaction: a read or the commit."""
         group = self._groups[client.index % len(self._groups)]
         view = self._views.setdefault(client.index, {})
         missing = [account for account in ACCOUNTS if account not in view]
@@ -64,7 +64,7 @@ class BankWorkload:
         return BankAsk(group, ask.batch(puts, conditions), (), client=client.index, audited=audited)
 
     def learn(self, asked: Ask, result: Any) -> None:
-        """Note what was read. Raises InvariantBroken if one moment, or a committed transaction, shows another sum."""
+        """Record what was read. Raises InvariantBroken if an atomic read or a committed audit has the wrong sum."""
         assert isinstance(asked, BankAsk), "a request that no bank made"
         if isinstance(asked.body, ask.Batch):
             if result[0] and asked.audited is not None:
@@ -78,7 +78,7 @@ class BankWorkload:
         self._views.setdefault(asked.client, {}).update(seen)
 
     def read_all(self) -> list[Ask]:
-        """A read of every account."""
+        """Return a read request for each account."""
         return [Ask(group, ask.Get(account), (), is_query=True) for group in self._groups for account in ACCOUNTS]
 
 

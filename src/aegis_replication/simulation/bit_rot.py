@@ -1,4 +1,4 @@
-"""What of a disk turns bad while nobody looks? Bits of one node's files, or entries on one node or on two of them."""
+"""Faults: silent corruption of one node's files, or of log entries on one or two nodes."""
 
 from collections.abc import Callable, Sequence
 from random import Random
@@ -17,25 +17,25 @@ from aegis_replication.storage.records import HEADER_BYTES
 
 
 class Rot:
-    """Damages the disks of nodes that are down; never so that nobody holds whole what must come back."""
+    """Corrupts the disks of nodes, always leaving an intact copy of the data that must be recovered."""
 
     __slots__ = ("_cluster", "_random", "struck")
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
-        # Whose disks are damaged, as far as is known; while there are any, no others are.
+        # Nodes whose disks may still be corrupt. No other disk is corrupted until they are repaired.
         self.struck: set[NodeId] = set()
 
     def damage(self) -> None:
-        """What was flushed a while ago turns bad while the node is down: a bit, or every third byte.
+        """Crash a node and corrupt one bit, or every third byte, of data that it flushed earlier.
 
-        It must notice, or not need it.
+        The node must detect the corruption if it needs the data.
         """
         hosts = self._choose(1)
         if not hosts:
             return
         host = hosts[0]
-        # In the log only what a later record covers: damage of the very last flush can't be told from a torn write.
+        # Only log records that a later record covers: corruption of the last flush looks like a torn write.
         places = [(place.path, place.offset, place.length) for place in host.disk.old_places(LOG)[-60:]]
         self._crash(host)
         if self._random.random() < 0.4 and self._is_state_sent:
@@ -46,12 +46,12 @@ class Rot:
             self._cluster.faults["rot_snapshot"] += path.endswith(".snap")
             at = first + self._random.randrange(length)
             self._cluster.faults["bit_flip"] += host.disk.flip(path, at, self._random.randrange(8))
-            if self._random.random() < 0.3:  # the whole of it, so that nothing tells what it was
+            if self._random.random() < 0.3:  # corrupt the whole range, so that it can't be identified
                 for at in range(first, first + length, 3):
                     host.disk.flip(path, at, self._random.randrange(8))
 
     def rot(self) -> None:
-        """Entries lose their payload, on one node, or often the same entry on two."""
+        """Corrupt the payloads of entries on one or two nodes, often of the same entry on both."""
         for count in (2, 2, 2, 1, 1, 1) if self._random.random() < 0.6 else (1, 1, 1):
             if hosts := self._choose(count):
                 break
@@ -71,7 +71,7 @@ class Rot:
         self._cluster.faults["rot_two"] += struck == 2
 
     def rot_state(self, random: Random) -> None:
-        """A node's snapshots turn bad while it is down: in one bit, or in many."""
+        """Crash a node and flip one or many bits in each of its snapshots."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         host = random.choice(up) if up else None
         if host is None or not self._is_state_sent or not self._may_strike([host]) or not _snapshots(host):
@@ -84,14 +84,14 @@ class Rot:
             self._cluster.faults["rot_snapshot"] += 1
 
     def rot_sent(self, random: Random) -> None:
-        """A bit turns in what a leader reads of its snapshot, when it may have to send it."""
+        """Flip a bit in the cached copy of a snapshot that a leader may have to send."""
         for host in self._cluster.hosts.values():
             if host.is_up and host.leads and _snapshots(host):
                 path, size = random.choice(sorted(_snapshots(host).items()))
                 host.disk.flip(path, random.randrange(size), random.randrange(8), in_memory=True)
 
     def rot_tail(self, host: Host, *, is_wanted: bool) -> None:
-        """What `host` holds and nobody has committed turns bad; its place may be another entry's by now."""
+        """Corrupt uncommitted entries of `host`. Other nodes may hold different entries at those indexes."""
         if not is_wanted and self._random.random() < 0.2:
             return
         if not host.is_up or not self._may_strike([host]):
@@ -106,23 +106,23 @@ class Rot:
 
     @property
     def is_free(self) -> bool:
-        """Is every disk whole again, as far as its node knows?"""
+        """Whether all corrupted disks are repaired, as far as their nodes know."""
         for node in sorted(self.struck):
             host = self._cluster.hosts[node]
             if host.is_up and not any(each.raft.repair.is_needed for each in host.engine.replicas.values()):
                 self.struck.discard(node)
         return not self.struck
 
-    # --- where ---
+    # --- choosing what to corrupt ---
 
     def _choose(self, count: int) -> list[Host]:
-        """So many nodes whose disks may be damaged now; none when that can't be."""
+        """Draw `count` running hosts. Return an empty list if corrupting their disks isn't safe now."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         hosts = self._random.sample(up, min(count, len(up)))
         return hosts if self._may_strike(hosts) else []
 
     def _may_strike(self, hosts: Sequence[Host]) -> bool:
-        """Would those with whole disks lead without these, and hold all that these may have to ask for?"""
+        """Return whether the other nodes could elect a leader and repair `hosts` in every group."""
         if not hosts or not self.is_free:
             return False
         names = {host.node for host in hosts}
@@ -130,13 +130,13 @@ class Rot:
         return all(self._can_spare(group, hosts, others) for group in self._cluster.watch.groups)
 
     def _can_spare(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
-        """Are the others a majority, or is one of them as far, by what is flushed there, as any of these?"""
+        """Return whether `others` are a majority, or one has a durable log as up to date as any of `hosts`."""
         hosts, others = holding(hosts, group), holding(others, group)
         if not hosts:
             return True
         if all(host.settings.config.format_highest < FORMAT_NEEDED for host in others):
-            return False  # nobody could be asked
-        # By what all hold, and by what the others do: the newest may be on the struck disks alone.
+            return False  # no other node supports repair
+        # Check both views: the newest configuration may exist only on the disks to be corrupted.
         configurations = [_configuration(group, among) for among in ([*hosts, *others], others)]
         newest = configurations[0]
         if newest.is_joint or any(host.node not in newest.voters for host in hosts):
@@ -144,7 +144,7 @@ class Rot:
         if all(is_supported(each.voters, each.outgoing, _known(each, others)) for each in configurations):
             return True
         if any(host.settings.config.format_highest < FORMAT_NEEDED for host in (*hosts, *others)):
-            return False  # no majority without them, and their programs can't ask or answer
+            return False  # the others are no majority, and some node doesn't support repair
         last = max(host.replica(group).raft.log.last for host in hosts)
         whole = [node for node in _known(newest, others) if node in newest.voters]
         shadows = [self._cluster.watch.durability.shadow(node, group) for node in whole]
@@ -152,11 +152,11 @@ class Rot:
 
     @property
     def _is_state_sent(self) -> bool:
-        """Would whoever leads send a snapshot to a node that says that its own is damaged?"""
+        """Whether every node, as leader, would send a snapshot to a node that reports a corrupt one."""
         return all(host.settings.config.format_highest >= FORMAT_NEEDED for host in self._cluster.hosts.values())
 
     def _entries(self, host: Host, group: GroupId) -> dict[LogIndex, tuple[str, int, int]]:
-        """Where the payloads of entries lie that a later record covers: index -> (path, offset, bytes)."""
+        """Locate the payloads of entries that a later record covers, as index -> (path, offset, length)."""
         assert isinstance(host.storage, DirectoryStorage), f"{host.node} keeps its log elsewhere"
         wal, log = host.storage._wal, host.replica(group).raft.log
         records = wal.live.of(group)
@@ -185,18 +185,18 @@ class Rot:
 
 
 def _configuration(group: GroupId, hosts: Sequence[Host]) -> Configuration:
-    """The newest that any of them holds."""
+    """Return the newest configuration of `group` among `hosts`."""
     return max((host.replica(group).raft for host in hosts), key=lambda raft: raft.configuration_index).configuration
 
 
 def _known(configuration: Configuration, hosts: Sequence[Host]) -> list[NodeId]:
-    """Those whose votes count: not a node whose directory was made anew."""
+    """Return the nodes whose votes count, which excludes those with a wiped directory."""
     known = configuration.incarnations
     return [host.node for host in hosts if known.get(host.node, host.incarnation) == host.incarnation]
 
 
 def _snapshots(host: Host) -> dict[str, int]:
-    """The files of those that a power cut leaves, and how long they are."""
+    """Return the size of each durable snapshot file, by path."""
     files = host.disk.durable_files(SNAPSHOTS)
     return {path: size for path, size in files.items() if path.endswith(".snap") and size}
 

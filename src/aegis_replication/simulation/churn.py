@@ -1,4 +1,4 @@
-"""Who comes and goes in a run? Members added, promoted, replaced and removed, leaders told to go, disks made anew."""
+"""Faults: membership changes, leadership transfers and wiped disks."""
 
 from collections.abc import Callable
 from random import Random
@@ -36,7 +36,7 @@ _COUNTED = {
 
 
 class Churn:
-    """An operator with odd wishes; what he began for a wiped node he always ends."""
+    """An operator that requests random membership changes, and always completes the repair of a wiped node."""
 
     __slots__ = ("_cluster", "_is_over", "_operator", "_random", "wiped")
 
@@ -44,12 +44,12 @@ class Churn:
         self._cluster = cluster
         self._random = random
         self._operator: Operator = cluster.add_operator()
-        # The member whose disk was made anew and that isn't a member with it yet; never two at once.
+        # The member that was wiped and is not yet re-added or replaced. There is at most one.
         self.wiped: NodeId | None = None
         self._is_over = False
 
     def change_members(self) -> None:
-        """Something that fits the members of the moment, or just doesn't."""
+        """Request a random membership change, which the leader may refuse."""
         configuration = self._configuration()
         if configuration is None or self.wiped is not None or not self._operator.is_idle:
             return
@@ -61,7 +61,7 @@ class Churn:
     def _draw(self, configuration: Configuration) -> MemberChange | None:
         random, voters, learners = self._random, configuration.voters, configuration.learners
         chance = random.random()
-        if learners and chance > 0.7:  # few stay learners for long, so that it is seldom possible
+        if learners and chance > 0.7:  # preferred, because few nodes stay learners for long
             return Promote(random.choice(learners))
         if chance < 0.25 and len(configuration.members) < MEMBERS_MAX:
             new = self._new_host()
@@ -79,21 +79,19 @@ class Churn:
         return Remove(random.choice(removable)) if removable else None
 
     def transfer_leader(self) -> None:
-        """Leadership is to go to a certain node, or to the best."""
+        """Request a leadership transfer to a random voter, or to the leader's choice."""
         configuration = self._configuration()
         if configuration is not None and self._operator.is_idle:
             target = self._random.choice((None, *configuration.voters))
             self._ask(Transfer(target))
 
     def remove(self, node: NodeId) -> None:
-        """A certain member is to go."""
+        """Request the removal of `node`, unless another change is in progress."""
         if self.wiped is None and self._operator.is_idle:
             self._ask(Remove(node))
 
     def wipe(self) -> None:
-        """A voter loses its disk and comes back under its old name; the operator removes it and adds it anew, or
-        another node in its place.
-        """
+        """Restart a voter on an empty disk. The operator then removes it, and adds it or a new node."""
         cluster, configuration, victim = self._cluster, self._configuration(), self._choose_to_wipe()
         if configuration is None or victim is None:
             return
@@ -105,13 +103,13 @@ class Churn:
             self._wipe(victim)
 
     def wipe_one(self) -> None:
-        """The same, with no links cut for it."""
+        """Wipe a voter as `wipe` does, but without a network partition."""
         if (victim := self._choose_to_wipe()) is not None:
             self.wiped = victim
             self._wipe(victim)
 
     def _choose_to_wipe(self) -> NodeId | None:
-        """A voter whose directory is known to all members by a configuration that they have applied: that protects."""
+        """Return a voter that is safe to wipe, or None. All members must know its incarnation."""
         configuration = self._configuration()
         if configuration is None or self.wiped is not None or not self._operator.is_idle:
             return None
@@ -121,15 +119,15 @@ class Churn:
         return self._random.choice(known)
 
     def _wipe_in_majority(self, victim: NodeId, leader: NodeId, configuration: Configuration) -> None:
-        """First a bare majority commits without the others; then these are left alone with the one that was wiped.
+        """Let a bare majority commit entries, then wipe `victim` and partition it with the other nodes.
 
-        They would be a majority, if it counted, and know nothing of what was committed.
+        If the wiped node's vote counted, that side would be a majority that lacks committed entries.
         """
         cluster = self._cluster
         timeout_ms = cluster.hosts[leader].settings.config.election_timeout_max_ms
         rest = [node for node in configuration.voters if node not in (victim, leader)]
         self._random.shuffle(rest)
-        half = len(rest) // 2  # of them with the leader
+        half = len(rest) // 2  # the number that stay with the leader
         behind = [node for node in cluster.nodes if node not in (victim, leader, *rest[:half])]
         cluster.partition([leader, victim, *rest[:half]], behind)
         cluster.clock.after(1.5 * timeout_ms, self._wipe_and_isolate, victim, [leader, *rest[:half]], configuration)
@@ -146,7 +144,7 @@ class Churn:
         self._wipe(victim)
 
     def _wipe(self, victim: NodeId) -> None:
-        """The disk goes, and operators hear of it soon."""
+        """Wipe and restart `victim`, and schedule its repair."""
         cluster = self._cluster
         cluster.faults["disk_wiped"] += 1
         cluster.wipe(victim)
@@ -166,9 +164,9 @@ class Churn:
         self._operator.do(Task(requests, self._on_repaired, must=True))
 
     def _is_known_to_all(self, node: NodeId, configuration: Configuration) -> bool:
-        """Is each member up and whole, and does what it has applied say which directory `node` has?
+        """Return whether all members are up and intact, and have applied the incarnation of `node`.
 
-        Were another one's disk damaged, `node` could be the last that holds what was acknowledged.
+        If another disk were corrupt, `node` could hold the last copy of an acknowledged write.
         """
         hosts = [self._cluster.hosts[member] for member in configuration.members]
         wanted = self._cluster.hosts[node].introduction.incarnation
@@ -180,7 +178,7 @@ class Churn:
         )
 
     def settle(self) -> None:
-        """No new wishes: only what must be done for a wiped node."""
+        """Cancel all requests except those that repair a wiped node."""
         self._is_over = True
         self._operator.forget_what_may()
 
@@ -188,10 +186,10 @@ class Churn:
     def is_settled(self) -> bool:
         return self._operator.is_idle and self.wiped is None
 
-    # --- how ---
+    # --- helpers ---
 
     def _configuration(self) -> Configuration | None:
-        """As the newest leader has it."""
+        """Return the configuration of the leader with the highest term, or None without a leader."""
         leading = [
             host.replica(GROUP).raft
             for host in self._cluster.hosts.values()
@@ -200,7 +198,7 @@ class Churn:
         return max(leading, key=lambda raft: raft.term).configuration if leading else None
 
     def _new_host(self) -> tuple[NodeId, str, int] | None:
-        """Name, address and directory of a node that is up and empty."""
+        """Start an empty node and return its name, address and incarnation; None if there are too many hosts."""
         cluster = self._cluster
         if len(cluster.hosts) >= HOSTS_MAX:
             return None
@@ -219,11 +217,11 @@ class Churn:
                 self._cluster.faults["change_joint"] += 1
 
     def _on_repaired(self, request: AdminRequest, done: bool) -> None:
-        """One step of what must be done for a wiped node."""
+        """Handle a completed step in the repair of a wiped node."""
         self._on_done(request, done)
         if isinstance(request, AddLearner) and self.wiped is not None:
             if request.node != self.wiped:
-                # Its place is taken. Were it left on, wiped founders could find each other and begin a cluster anew.
+                # The node was replaced. If left running, wiped initial voters could bootstrap a second cluster.
                 self._cluster.retire(self.wiped)
             self.wiped = None
 
@@ -238,12 +236,12 @@ COUNTED: tuple[str, ...] = (*_COUNTED.values(), "change_joint", "disk_wiped", "w
 
 
 def with_churn(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one with members that come and go: one group, and only some of the other faults."""
+    """Return `plan`, sometimes with election priorities, or with membership changes and fewer other faults."""
     chance = random.random()
     names = [chr(ord("a") + number) for number in range(plan.nodes)]
     if chance > 0.4:
-        # Somebody wants to lead more than others, and one only if nobody else can. Of two, that is soon so: the one may
-        # hold what the other one lost.
+        # Use different priorities, one of them 0. In a cluster of two, that node often has to lead anyway, because it
+        # may hold entries that the other has lost.
         if chance > (0.6 if plan.nodes == 2 else 0.9):
             priorities = {name: random.choice((1, 1, 2, 3)) for name in names}
             priorities[random.choice(names)] = 0
@@ -251,5 +249,5 @@ def with_churn(plan: Plan, random: Random) -> Plan:
         return plan
     kinds = tuple(kind for kind in plan.kinds if random.random() < 0.5)
     churn = tuple(kind for kind in STRIKES if random.random() < 0.7) or tuple(STRIKES)
-    # Often enough that changes meet each other's ends.
+    # Repeat the kinds so that changes often overlap.
     return msgspec.structs.replace(plan, groups=1, kinds=(*kinds, *churn, *churn, "change_members", *churn))

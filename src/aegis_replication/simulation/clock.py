@@ -1,4 +1,4 @@
-"""What time is it in a simulated run? Virtual milliseconds, what comes next, and one seeded Random for each concern."""
+"""Virtual time: the event queue, the nodes' clocks, and one seeded random generator for each concern."""
 
 from collections.abc import Callable
 from heapq import heappop, heappush
@@ -7,13 +7,13 @@ from typing import Any
 
 
 class NodeClock:
-    """What a node's own clock shows: it runs at its own rate, from its own beginning, and never jumps."""
+    """A node's monotonic clock, with its own offset and rate."""
 
     __slots__ = ("_base_ms", "_clock", "_since_ms", "rate")
 
     def __init__(self, clock: "Clock", base_ms: float = 0.0, rate: float = 1.0) -> None:
         self._clock = clock
-        # Shown milliseconds per virtual one, since `_since_ms`, when it showed `_base_ms`.
+        # Local milliseconds per virtual millisecond since `_since_ms`, when the clock read `_base_ms`.
         self.rate = rate
         self._since_ms = clock.now_ms
         self._base_ms = base_ms
@@ -23,37 +23,37 @@ class NodeClock:
         return self._base_ms + (self._clock.now_ms - self._since_ms) * self.rate
 
     def set_rate(self, rate: float) -> None:
-        """Run faster or slower from now on."""
+        """Change the clock's rate from now on."""
         self._base_ms, self._since_ms, self.rate = self.now_ms, self._clock.now_ms, rate
 
     def at(self, shown_ms: float) -> float:
-        """The virtual time when it will show `shown_ms`, or a hair later."""
+        """Return the virtual time at which this clock reads `shown_ms`, rounded up slightly."""
         return self._since_ms + (shown_ms - self._base_ms) / self.rate + 1e-6
 
 
 def drawn_clock(clock: "Clock", node: str, error: float) -> NodeClock:
-    """A clock for `node`, with its own beginning, and a rate up to `error` too fast or slow."""
+    """Return a clock for `node` with a random offset and a rate within `error` of 1."""
     random = clock.random(f"clock {node}")
     return NodeClock(clock, 1e6 * random.random(), 1.0 + error * random.uniform(-1.0, 1.0))
 
 
 class Clock:
-    """Virtual time: nothing waits, each step jumps to the next thing that was asked for."""
+    """A discrete-event scheduler. Each step advances virtual time to the next scheduled action."""
 
     __slots__ = ("seed", "now_ms", "steps", "_queue", "_asked")
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        # Only rises; the time of the step being taken.
+        # The time of the current step. It never decreases.
         self.now_ms = 0.0
-        # How many steps were taken so far: a position in the run, exact where a time is not.
+        # The number of steps so far. Unlike a time, it identifies a position in the run exactly.
         self.steps = 0
-        # Heap of (when, order of asking, action, arguments): equal times keep the order in which they were asked for.
+        # Heap of (time, sequence, action, arguments). Actions with equal times run in the order of scheduling.
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._asked = 0
 
     def random(self, concern: str) -> Random:
-        """A generator for one concern, so that a new draw in one place leaves the others as they were."""
+        """Return a generator for one concern, so that a new draw in one place doesn't affect the others."""
         return Random(f"{self.seed}/{concern}")  # text seeds go through SHA-512, never through hash()
 
     def at(self, when_ms: float, action: Callable[..., None], *arguments: Any) -> None:
@@ -68,7 +68,7 @@ class Clock:
 
     @property
     def next_ms(self) -> float | None:
-        """When the next step is due; None when nothing was asked for."""
+        """When the next step is due; None if nothing is scheduled."""
         return self._queue[0][0] if self._queue else None
 
     def step(self) -> bool:
@@ -89,7 +89,7 @@ class Clock:
 
 
 class Agenda:
-    """What somebody plans on a clock for as long as they are at it: once that is over, nothing of it happens."""
+    """A set of scheduled actions that are all cancelled by setting `is_over`."""
 
     __slots__ = ("_clock", "is_over")
 
@@ -98,7 +98,7 @@ class Agenda:
         self.is_over = False
 
     def later(self, delay_ms: float, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action(*arguments)` in `delay_ms`, unless it is over by then."""
+        """Call `action(*arguments)` in `delay_ms`, unless `is_over` is set by then."""
         self._clock.after(delay_ms, self._unless_over, action, arguments)
 
     def _unless_over(self, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:

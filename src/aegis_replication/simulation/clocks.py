@@ -1,4 +1,4 @@
-"""What is done with time in a run? Clocks that drift, processes that stand still, leases switched on and off."""
+"""Timing faults: clock drift, process stalls, and scenarios that stress leases and bounded-staleness reads."""
 
 from collections.abc import Callable, Collection
 from random import Random
@@ -18,27 +18,28 @@ from aegis_replication.simulation.workload import Ask, Client
 Choose = Callable[[Client, Random], Ask]
 
 RACE = ("overtake",)
-"""The strikes of a run in which leaders are overtaken, one after another, and nothing else."""
+"""The faults of a run that only isolates one leader after another, racing each lease against an election."""
 
 DELAY = ("lag",)
-"""Those of one in which replicas hear their leader late, and are asked how old their states are."""
+"""The faults of a run that delays the leader's messages to replicas which serve bounded-staleness reads."""
 
 
 class ClockPlan(msgspec.Struct, frozen=True):
-    """How time goes in one run, and where its reads go."""
+    """The timing faults and the read routing of one run."""
 
-    lease: bool = False  # on from the first entry
-    clock_error: float = 0.0  # how much too fast or slow a clock may run; CLOCK_ERROR is what must be survived
-    reads_elsewhere: float = 0.0  # part of the reads that any replica is asked
-    kinds: tuple[str, ...] = ()  # of the strikes here
-    is_alone: bool = False  # nothing else goes wrong, that would end a lease before it could do harm
+    lease: bool = False  # whether leases are enabled from the first entry
+    clock_error: float = 0.0  # the largest relative drift; the protocol must tolerate CLOCK_ERROR
+    reads_elsewhere: float = 0.0  # fraction of the reads sent to a random replica
+    kinds: tuple[str, ...] = ()  # names of this module's faults
+    is_alone: bool = False  # whether to disable other faults, which would end leases early
 
 
 def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
-    """Half of the runs know nothing of leases; of the others, most have one from the start.
+    """Draw a ClockPlan. About half of the runs use no leases; most of the others enable them from the start.
 
-    `others` are the run's other faults: where members come and go, clocks must not crowd that out. In many of the rest
-    clocks are alone, and as wrong as they may be: among other faults a lease seldom lasts until it could do harm.
+    `others` are the run's other faults. With membership changes, timing faults are rarer so that they don't dominate.
+    Many of the remaining runs have maximum drift and no other faults, because other faults usually end a lease before a
+    bug could show.
     """
     has_churn = bool(set(others) & churn.STRIKES.keys())
     if random.random() < (0.75 if has_churn else 0.4):
@@ -53,14 +54,14 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
     )
     if not is_alone:
         return plan
-    # It takes many leaders overtaken until one is by the few milliseconds that a lease's margin is for; and many late
-    # answers until one makes a state seem younger than a client knows that it is.
+    # Some runs repeat a single fault. It takes many attempts to hit the few milliseconds of a lease's safety margin, or
+    # to make a client observe a state that is older than its bound.
     chance = random.random()
     return msgspec.structs.replace(plan, kinds=RACE if chance < 0.2 else DELAY if chance < 0.4 else plan.kinds)
 
 
 def elsewhere(choose: Choose, part: float) -> Choose:
-    """As `choose`, but so many of the reads go to any replica, and half of those may be somewhat old."""
+    """Wrap `choose` to send the fraction `part` of reads to any replica, most with a staleness bound."""
 
     def spread(client: Client, random: Random) -> Ask:
         asked = choose(client, random)
@@ -73,7 +74,7 @@ def elsewhere(choose: Choose, part: float) -> Choose:
 
 
 class ClockFaults:
-    """Somebody who turns clocks, stops processes for a moment, and can't decide about leases."""
+    """Injects clock drift, process stalls and lease faults."""
 
     # fmt: off
     __slots__ = ("_agenda", "_cluster", "_error", "_is_race", "_later", "_operator", "_random", "is_overtaking",
@@ -87,28 +88,28 @@ class ClockFaults:
         self._operator: Operator | None = None
         self._agenda = Agenda(cluster.clock)
         self._later = self._agenda.later
-        # Is nothing done but leaders overtaken, one after another?
+        # Whether `overtake` is the run's only fault.
         self._is_race = plan.kinds == RACE
         self.is_overtaking = False
-        # Is something under way that any other trouble would spoil?
+        # Whether a scenario is in progress that other faults would disturb.
         self.is_quiet = False
 
     def drift(self) -> None:
-        """A clock runs faster or slower than before."""
+        """Change the rate of one node's clock."""
         if host := self._somebody():
             host.own_clock.set_rate(self._random.uniform(1.0 - self._error, 1.0 + self._error))
             self._cluster.faults["clock_drift"] += 1
 
     def stall(self) -> None:
-        """A process stands still in the middle of a turn, often for longer than anybody's patience."""
+        """Stall a process in the middle of a turn, often for longer than the election timeout."""
         if host := self._somebody():
             self._cluster.faults["process_stalled"] += 1
             host.stall_ms = host.settings.config.election_timeout_max_ms * self._random.choice((0.5, 1.5, 3.0, 8.0))
 
     def overtake(self) -> None:
-        """A leader is cut off from the others and not from clients, who press it; just when it begins to be too late.
+        """Isolate a leader from its peers while clients send it requests around the end of its lease.
 
-        Often they only don't hear it any more, while what they said before still comes, late.
+        Often only its outgoing links are cut, and the peers' earlier replies arrive late.
         """
         host = self._leading()
         if host is None or len(self._cluster.nodes) < 3:
@@ -145,7 +146,7 @@ class ClockFaults:
         self.is_overtaking = False
 
     def lag(self) -> None:
-        """All that a leader says comes late at one replica, which is asked all the while what it knows."""
+        """Delay a leader's messages to one replica while clients keep sending requests to both."""
         host = self._leading()
         others = [] if host is None else self._others(host)
         if host is None or not others:
@@ -159,7 +160,7 @@ class ClockFaults:
         self._cluster.faults["replica_late"] += 1
 
     def hand_over(self) -> None:
-        """A leader hands over and hears nothing of what comes of it, while clients ask it and its successor."""
+        """Start a leadership transfer and cut the old leader's incoming links, while clients use all nodes."""
         host = self._leading()
         if host is None or len(self._cluster.nodes) < 3:
             return
@@ -185,9 +186,9 @@ class ClockFaults:
             self._later(1.0, self._deafen_when_sent, host, patience_ms - 1)
 
     def forget(self) -> None:
-        """A leader keeps a bare majority, whose other members restart: they have heard it and don't remember.
+        """Leave a leader a bare majority and restart its followers, so that they forget having heard from it.
 
-        Those who hear no leader ask them for their votes all the time. Clients are quiet, so that nobody's log is late.
+        The disconnected nodes keep requesting votes. Clients are paused, so that all logs stay up to date.
         """
         host = self._leading()
         others = [] if host is None else self._others(host)
@@ -203,7 +204,7 @@ class ClockFaults:
         until_ms += timeout_ms
         for _ in range(6):
             until_ms += timeout_ms * random.uniform(0.3, 0.7)
-            self._later(until_ms, self._deafen, host, others[:deaf])  # others may have healed it
+            self._later(until_ms, self._deafen, host, others[:deaf])  # another fault may have healed the links
             for other in others[deaf:]:
                 self._later(until_ms, self._restart, host, other)
         self._later(until_ms + timeout_ms, cluster.network.heal)
@@ -216,7 +217,7 @@ class ClockFaults:
             self._cluster.cut(other.node, leader.node)
 
     def _quiet(self, is_quiet: bool) -> None:
-        """Clients ask nothing more, or begin again."""
+        """Pause or resume the clients."""
         self.is_quiet = is_quiet
         for client in self._cluster.clients.values():
             if client.index > 0:
@@ -234,7 +235,7 @@ class ClockFaults:
             self._later(after_ms, cluster.network.mend, leader.node, voter.node)
 
     def _press(self, host: Host, other: Host | None = None) -> None:
-        """One client asks the leader that is cut off, another `other`, or one of those that may have a new one."""
+        """Send one client request to `host`, and one to `other` or a random other node."""
         clients = [client for client in self._cluster.clients.values() if client.index > 0]
         self._random.choice(clients).press(host.node, 1)
         self._random.choice(clients).press((other or self._random.choice(self._others(host))).node, 1)
@@ -247,7 +248,7 @@ class ClockFaults:
             self._cluster.start(host.node)
 
     def switch_lease(self) -> None:
-        """An operator wants leases, or doesn't want them any more."""
+        """Have an operator enable or disable leases."""
         operator = self._asked_operator()
         if operator.is_idle:
             operator.do(Task([SetLease(self._random.random() < 0.75)], self._on_switched, must=False))
@@ -262,7 +263,7 @@ class ClockFaults:
             self._cluster.faults["lease_switched"] += 1
 
     def settle(self) -> None:
-        """No more wishes, and nothing of what was planned. Who is down or cut off is helped by others."""
+        """Cancel all requests and scheduled faults. The caller restarts nodes and heals links."""
         self._agenda.is_over = True
         if self.is_quiet:
             self._quiet(False)

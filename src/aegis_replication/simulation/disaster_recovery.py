@@ -1,4 +1,4 @@
-"""What if a majority is lost for good? At the end of some runs one survivor goes on alone, and others join it."""
+"""Fault: the permanent loss of a majority. One survivor is recovered as the only voter, and a new node joins it."""
 
 from random import Random
 
@@ -23,21 +23,21 @@ _DIRECTORY = f"{ROOT}/data"
 
 
 def is_tried(groups: int, random: Random) -> bool:
-    """Does this run end that way?"""
+    """Draw whether this run ends with the loss of a majority."""
     return groups == 1 and random.random() < 0.12
 
 
 def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
-    """All power is cut, all voters but one never come back, and that one is made the only voter.
+    """Cut all power, retire all nodes but one voter, and recover that node as the only voter.
 
-    All replicas stand at the same entry before, so that it must know all that was acknowledged. Raises InvariantBroken.
+    All replicas have caught up before, so the survivor must hold every acknowledged write. Raises InvariantBroken.
     """
     leader = cluster.leader()
     configuration = cluster.hosts[leader].replica(GROUP).raft.configuration
     if len(configuration.voters) < 2 or configuration.is_joint:
         return
     survivor = random.choice(configuration.voters)
-    cluster.run(cluster.network.weather.straggle_max_ms)  # what a client gave up long ago may still come, and count
+    cluster.run(cluster.network.weather.straggle_max_ms)  # abandoned requests may still arrive and take effect
     before = [_answer(cluster, asked) for asked in workload.read_all()]
     cluster.faults["majority_lost"] += 1
     for name in cluster.nodes:
@@ -56,7 +56,7 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
 
 
 def _grow(cluster: Cluster, survivor: NodeId) -> None:
-    """A new node becomes a voter, though much of what it is sent is from before."""
+    """Check that a new node becomes a voter, although much of the log predates the recovery."""
     host = cluster.add_node()
     cluster.administer(AddLearner(host.node, host.introduction.peer_address, promote=True))
     cluster.run(5.0)
@@ -72,8 +72,8 @@ def _answer(cluster: Cluster, asked: Ask) -> object:
 
 
 def _recover(cluster: Cluster, survivor: NodeId, random: Random) -> None:
-    """What `aegis cluster recover --unsafe` does, again after each power cut in the middle of it."""
-    # What a power cut left there is held to what was flushed; then nothing but the tool writes.
+    """Do what `aegis cluster recover --unsafe` does, retrying after each injected power cut."""
+    # Check that the power cut preserved all flushed data. After that, only the tool writes.
     cluster.watch.on_recovered(cluster.hosts[survivor], _groups(cluster, survivor))
     host, now_ms = cluster.hosts[survivor], WALL_EPOCH_MS + int(cluster.clock.now_ms)
     segment_bytes = cluster.segment_bytes
@@ -88,12 +88,12 @@ def _recover(cluster: Cluster, survivor: NodeId, random: Random) -> None:
             cluster.trace.note(survivor, "loses its power while it is recovered")
             host.disk.cut_power("some")
         except ChangeRefused:
-            break  # it was done when the power went
+            break  # the recovery completed before the power cut
     host.disk.cut_power("unsynced")
     identity = read_identity(host.disk, _DIRECTORY)
     assert identity is not None, f"{survivor} has lost its identity"
     host.incarnation = identity.incarnation
-    # From here on its disk is held to all of that, and one entry and term more.
+    # From now on the disk must also hold the entry and the term that the recovery wrote.
     found = _groups(cluster, survivor)[GROUP]
     shadow = cluster.watch.durability.shadow(survivor, GROUP)
     shadow.write(LogWrite(GROUP, 1, hard_state=found.hard_state, entries=tuple(found.entries[-1:])))

@@ -1,6 +1,6 @@
-"""What does a power cut leave behind? A disk of 512-byte sectors that keeps only what it must (see storage.files).
+"""A simulated disk of 512-byte sectors that guarantees only the durability which storage.files requires.
 
-One object is one node's disk. It outlives the processes that use it: `cut_power` and `kill` end whatever is open.
+Each node has one disk, which outlives its processes. `cut_power` and `kill` close all open files.
 """
 
 import errno
@@ -14,26 +14,26 @@ from aegis_replication.simulation.sectors import SectorFile
 from aegis_replication.storage.files import Mode
 
 ROOT: Final = "disk"
+"""The only directory of a new disk."""
 LOG: Final = f"{ROOT}/data/log"
 SNAPSHOTS: Final = f"{ROOT}/data/snapshots"
-"""The one directory that is there from the beginning."""
 
 Losing: TypeAlias = Literal["nothing", "unsynced", "some", "beginning"]
-"""What a crash takes: nothing (only the process dies), all that wasn't synced, some sectors, or the first few."""
+"""What a crash loses: nothing (only the process dies), all unsynced data, random sectors, or the first few."""
 
 
 class PowerCut(BaseException):
-    """The machine stops in the middle of a call. Not an Exception: no code of the node can catch and survive it."""
+    """A power failure during a disk call. It is a BaseException so that the node's code doesn't catch it."""
 
 
 class DiskSpeed:
-    """How long a flush takes: mostly about `usual_ms`, now and then far longer."""
+    """Flush latency: usually about `usual_ms`, occasionally up to `slow_max_ms`."""
 
     __slots__ = ("slow", "slow_max_ms", "usual_ms")
 
     def __init__(self, usual_ms: float = 0.5, slow: float = 0.0, slow_max_ms: float = 0.0) -> None:
         self.usual_ms = usual_ms
-        self.slow = slow  # part of the flushes that are slow
+        self.slow = slow  # fraction of the flushes that are slow
         self.slow_max_ms = slow_max_ms
 
     def flush_ms(self, random: Random) -> float:
@@ -43,7 +43,7 @@ class DiskSpeed:
 
 
 class DurableWrite(NamedTuple):
-    """Bytes that reached the disk, and in which call they were written and made durable."""
+    """A durable byte range, with the numbers of the calls that wrote it and made it durable."""
 
     path: str
     offset: int
@@ -70,19 +70,19 @@ class SimulatedDisk:
         self.random = random
         self.faults: Counter[str] = Counter() if faults is None else faults
         self.speed = speed or DiskSpeed()
-        # Changing calls so far, and the count at which the power fails in the middle of one (0: never).
+        # The number of mutating calls so far, and the call during which the power fails (0: never).
         self.calls = 0
         self.cut_at = 0
-        # What isn't in files: by group, and who loses something with the power.
+        # State outside files, by group, and the callbacks that apply a power cut to it.
         self.own: dict[int, Any] = {}
         self.beside: list[Callable[[Losing], None]] = []
-        # The next flush answers EIO; no space is left for a file to grow, nor, where each write takes new blocks, for
-        # any other write. Only these last longer than a process.
+        # `failing`: the next flush returns EIO. `full`: no file can grow. `full_in_place`: overwrites fail too, as on a
+        # copy-on-write file system. Only the last two outlast a process.
         self.failing = False
         self.full = self.full_in_place = False
-        # Files of which a flush has failed in this process: what it was to make durable may be gone.
+        # Files with a failed flush in this process. The data of that flush may be lost.
         self.failed: set[str] = set()
-        # A process stands still until the flush is over: should the power fail before `end_wait`, it never was.
+        # Whether a process is blocked on a flush. If the power fails before `end_wait`, the flush has no effect.
         self.is_awaited = False
         self._promised: list[tuple[SectorFile, str, int, int]] = []
         # Time that flushes took since the host last looked, in ms.
@@ -90,9 +90,9 @@ class SimulatedDisk:
         # Where the last durable bytes went, newest last.
         self.durable_writes: deque[DurableWrite] = deque(maxlen=512)
         self._dead = False
-        # Bits that were turned and not written over since: (file, offset) -> the byte as it was.
+        # Flipped bits that were not overwritten since: (file, offset) -> the original byte.
         self._flips: dict[tuple[int, int], tuple[SectorFile, int]] = {}
-        self._in_memory: list[tuple[SectorFile, int]] = []  # those of them that end with the process
+        self._in_memory: list[tuple[SectorFile, int]] = []  # flips that end with the process
         self._names: dict[str, SectorFile] = {}
         self._directories: set[str] = {ROOT}
         self._durable_names: dict[str, SectorFile] = {}
@@ -104,7 +104,7 @@ class SimulatedDisk:
         self._next_handle = 3
 
     def copy(self) -> "SimulatedDisk":
-        """What a copy of the machine holds that is made now, while no process runs on it."""
+        """Return an image of the disk. No process may be running on it."""
         twin = SimulatedDisk(self.random, self.faults, self.speed)
         parts = (self._names, self._directories, self._durable_names, self._durable_directories, self._pending)
         (
@@ -171,7 +171,7 @@ class SimulatedDisk:
         if after > len(inode.content):
             self._need_space(path)
         if self.full_in_place:
-            part = data[: self.random.randrange(len(data) + 1)]  # as much as found room
+            part = data[: self.random.randrange(len(data) + 1)]  # a short write
             inode.write(offset, part, self.calls + 1)
             self._count()
             self._refuse_space(path)
@@ -194,25 +194,25 @@ class SimulatedDisk:
         self.end_sync(self.begin_sync(handle))
 
     def begin_sync(self, handle: int) -> tuple[int, int]:
-        """A sync beside other calls begins: it covers what was written until now. Give the result to `end_sync`."""
+        """Start a background sync that covers all writes so far. Pass the result to `end_sync`."""
         inode, _, _, _ = self._open_file(handle)
         return handle, inode.written
 
     def end_sync(self, begun: tuple[int, int]) -> None:
-        """That sync is over."""
+        """Complete a sync that `begin_sync` started."""
         inode, path, _, _ = self._open_file(begun[0])
         self._count()
         self._flush(inode, path)
         self._promise(inode, path, 0, begun[1])
 
     def _promise(self, inode: SectorFile, path: str, first: int, after: int) -> None:
-        """Writes [first, after) of a file are durable: now, or while a process waits for the flush, when that ends."""
+        """Make writes [first, after) of a file durable: now, or at `end_wait` if a process is blocked on them."""
         self._promised.append((inode, path, first, after))
         if not self.is_awaited:
             self.end_wait()
 
     def end_wait(self) -> None:
-        """The flush that was waited for is over: what it covers is durable."""
+        """Complete the blocking flush, which makes its writes durable."""
         self.is_awaited = False
         promised, self._promised = self._promised, []
         for inode, path, first, after in promised:
@@ -271,10 +271,10 @@ class SimulatedDisk:
     def filesystem(self, path: str) -> str:
         return "simulated"
 
-    # --- what can be done to it ---
+    # --- fault injection ---
 
     def cut_power(self, losing: Losing = "some") -> None:
-        """All processes end; of what wasn't durable, `losing` says what goes."""
+        """End all processes, and discard the non-durable data that `losing` selects."""
         self._stop()
         if losing == "nothing":
             return
@@ -298,7 +298,7 @@ class SimulatedDisk:
             self.faults["unsynced_lost"] += 1
 
     def kill(self) -> None:
-        """All processes end; the system lives on, and with it every byte written (but none is durable for that)."""
+        """End all processes. Unsynced data stays readable, but doesn't become durable."""
         self._stop()
 
     def _stop(self) -> None:
@@ -314,9 +314,9 @@ class SimulatedDisk:
         self.spent_ms = 0.0
 
     def flip(self, path: str, offset: int, bit: int = 0, *, in_memory: bool = False) -> bool:
-        """One bit of a file turns over until it is written anew or put back; False if there is no such byte.
+        """Flip one bit of a file until it is overwritten or put back. Return False if there is no such byte.
 
-        With `in_memory` only the process that is there sees it, not the next one.
+        With `in_memory`, only the current process sees the flip.
         """
         inode = self._names.get(path)
         if inode is None or offset >= len(inode.content):
@@ -328,7 +328,7 @@ class SimulatedDisk:
         return True
 
     def durable_files(self, directory: str) -> dict[str, int]:
-        """The files that survive under their names there, and how long they are."""
+        """Return the size of each file in `directory` whose name is durable, by path."""
         return {
             name: len(inode.content)
             for name, inode in sorted(self._durable_names.items())
@@ -337,11 +337,11 @@ class SimulatedDisk:
 
     @property
     def is_damaged(self) -> bool:
-        """Are there bits turned that were not written over since?"""
+        """Whether any flipped bit has not been overwritten."""
         return bool(self._flips)
 
     def put_back(self) -> None:
-        """Every bit that was turned and not written over since is as it was."""
+        """Restore all flipped bits that were not overwritten."""
         for (_, offset), (inode, byte) in self._flips.items():
             if offset < len(inode.content):
                 inode.content[offset] = byte
@@ -352,12 +352,15 @@ class SimulatedDisk:
             inode.content[key[1]] = self._flips.pop(key)[1]
 
     def unsynced_bytes(self, directory: str) -> int:
-        """How much written to files of `directory` isn't durable yet."""
+        """Return the number of bytes written under `directory` that aren't durable yet."""
         inodes = [inode for name, inode in self._names.items() if inode.unsynced and name.startswith(directory)]
         return sum(len(old) for inode in inodes for _, old, _ in inode.unsynced if not isinstance(old, int))
 
     def old_places(self, directory: str) -> Sequence["DurableWrite"]:
-        """What was durable there before something behind it was written that is durable, too; nothing newer is in."""
+        """Return the writes under `directory` that were durable before a later durable write began.
+
+        Ranges that overlap newer writes are excluded.
+        """
         writes = [
             write for write in self.durable_writes if write.path.startswith(directory) and self._holds_data(write)
         ]
@@ -370,11 +373,11 @@ class SimulatedDisk:
         return [write for write in writes if write in old and not any(map(write.overlaps, new))]
 
     def _holds_data(self, write: "DurableWrite") -> bool:
-        """Is there more than zero bytes, as when a file is filled ahead?"""
+        """Return whether the range has any non-zero byte, unlike preallocated space."""
         inode = self._names.get(write.path)
         return inode is not None and any(inode.content[write.offset : write.offset + write.length])
 
-    # --- inside ---
+    # --- helpers ---
 
     def _flush(self, inode: SectorFile, path: str) -> None:
         self._spend()
@@ -392,7 +395,7 @@ class SimulatedDisk:
         self.spent_ms += flush_ms
 
     def _settle(self, change: tuple[str, str, str, str | SectorFile | None]) -> None:
-        """Make one change of names durable, as far as it still can be."""
+        """Make one directory change durable, if it still applies."""
         _, kind, name, other = change
         names = self._durable_names
         if kind == "make":
@@ -423,7 +426,7 @@ class SimulatedDisk:
             raise PowerCut
 
     def _count(self) -> None:
-        """One more call that changes something: does the power fail in it?"""
+        """Count a mutating call, and raise PowerCut if the power is set to fail during it."""
         self._alive()
         if self._promised:
             self.end_wait()

@@ -1,4 +1,4 @@
-"""What if a node is added that holds the data of another cluster, with entries of the same terms and indexes?"""
+"""Fault: a node is added that holds another cluster's data, with entries of the same terms and indexes."""
 
 from random import Random
 from typing import Final
@@ -15,7 +15,7 @@ COUNTED: Final = ("foreign_data",)
 
 
 def about_foreign_data(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which nothing else goes wrong: both clusters are to be young, and in their first terms."""
+    """Return `plan`, or sometimes a plan with only this fault, so that both clusters stay in their first terms."""
     if random.random() >= 0.08:
         return plan
     return msgspec.structs.replace(
@@ -30,7 +30,7 @@ def about_foreign_data(plan: Plan, random: Random) -> Plan:
 
 
 class ForeignData:
-    """Has the wrong node added, and after a while removed, emptied and added again."""
+    """Adds a node with foreign data, and later removes, wipes and re-adds it."""
 
     __slots__ = ("_cluster", "_operator", "_random")
 
@@ -39,13 +39,13 @@ class ForeignData:
         self._operator = cluster.add_operator()
 
     def begin(self) -> None:
-        """Soon after the cluster has begun: before, it would wait for the newcomer, which may hold what it had."""
+        """Schedule the fault for after the bootstrap, which would otherwise wait for the new node."""
         cluster = self._cluster
         has_begun = all(host.engine.origin for host in cluster.hosts.values())
         cluster.clock.after(self._random.uniform(10.0, 200.0), self._bring if has_begun else self.begin)
 
     def _bring(self) -> None:
-        """One of three nodes that have founded a cluster elsewhere; two of them are named as nodes are here."""
+        """Add a node from another three-node cluster, whose other two nodes share names with nodes here."""
         cluster = self._cluster
         namesakes = cluster.nodes[:2]
         host = cluster.add_node()

@@ -103,11 +103,11 @@ class Host:
         self.watcher = watcher
         self.trace = trace
         self.incarnation = incarnation  # of the data directory on its disk
-        # Whether it was there at the first start. Then it is started with the list of peers, else it waits to be added.
+        # Whether the node is an initial voter, which starts with the list of peers. Others wait to be added.
         self.is_founder = is_founder
         if not is_founder:
             self.upgrade()
-        # If this isn't 0, the node is started as if it were the only founder, and listens for so long first.
+        # If not 0, the node starts as the only initial voter, and listens this long before it bootstraps.
         self.listening_ms = 0.0
         self.is_retired = False  # whether it is switched off for good
         # The time that this machine shows. It differs from that of other machines, and runs at another rate.
@@ -230,7 +230,7 @@ class Host:
 
     @property
     def introduction(self) -> PeerInfo:
-        """What the node says of itself in a handshake. While it isn't up, members and cluster are missing."""
+        """The peer info that the node sends in a handshake. While it isn't up, members and cluster id are absent."""
         if self.is_up:
             return self.told_introduction
         config = self.settings.config
@@ -272,7 +272,7 @@ class Host:
         return refused or refuses
 
     def note_refusal_by(self, other: "Host") -> None:
-        """Tell the engine that `other` refuses this node, if that matters to it: to founders and leaders only."""
+        """Tell the engine that `other` refuses this node, if the node is bootstrapping or leads."""
         if self.is_up and (self.engine.founding is not None or self.leads):
             self.queue_peer_event(PeerRefused(other.node, other.introduction))
 
@@ -295,13 +295,13 @@ class Host:
             self.disk.cut_power(losing)
 
     def stop(self) -> None:
-        """End the process in good order."""
+        """Shut the process down cleanly."""
         if self.state in ("up", "paused"):
             self._guard(self.storage.close)
             self.crash("nothing")
 
     def pause(self) -> None:
-        """Give the process no time, as SIGSTOP does. What comes for it waits."""
+        """Suspend the process, as SIGSTOP does. Incoming packets are queued."""
         if self.state == "up":
             self.state = "paused"
             self.trace.note(self.node, "pauses")

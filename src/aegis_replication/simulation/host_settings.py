@@ -90,5 +90,5 @@ class HostSettings:
         self.lease_ms = 0  # the lease time in the first configuration of each group
 
     def first_configuration(self, config: RaftConfig) -> Configuration:
-        """Return the configuration with which a founder begins."""
+        """Return the configuration with which an initial voter bootstraps."""
         return msgspec.structs.replace(config.configuration(), lease_ms=self.lease_ms)

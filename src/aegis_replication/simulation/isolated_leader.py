@@ -1,4 +1,4 @@
-"""What if a leader is alone with its clients for long, while the others change members and lose disks without it?"""
+"""Fault: a leader is isolated with its clients for long, while the other nodes change members and lose disks."""
 
 from collections.abc import Callable
 from random import Random
@@ -17,7 +17,7 @@ COUNTED: Final = ("leader_forsaken",)
 
 
 def about_solitude(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which nothing else breaks links, since all are healed together."""
+    """Return `plan`, or sometimes a plan with only this fault, since other faults would heal the links early."""
     if random.random() >= 0.2:
         return plan
     return msgspec.structs.replace(
@@ -32,18 +32,18 @@ def about_solitude(plan: Plan, random: Random) -> Plan:
 
 
 class Solitude:
-    """Cuts a leader off from all others but its clients, and has members come and go meanwhile."""
+    """Isolates a leader from its peers but not its clients, and changes the membership meanwhile."""
 
     __slots__ = ("_churn", "_cluster", "_is_under_way", "_later", "_random")
 
     def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None], churn: Churn) -> None:
         self._cluster, self._random = cluster, random
-        self._later = later  # (delay_ms, action, *arguments): not when all trouble is over by then
+        self._later = later  # (delay_ms, action, *arguments); skipped if the faults have ended
         self._churn = churn
         self._is_under_way = False
 
     def begin(self) -> None:
-        """For up to 20 election timeouts."""
+        """Isolate the leader for up to 20 election timeouts."""
         leading = [host for host in self._cluster.hosts.values() if host.is_up and host.leads]
         if self._is_under_way or len(leading) != 1:
             return

@@ -1,4 +1,4 @@
-"""What goes wrong between nodes? Links are cut, slow or flapping, the weather is bad; all of it heals after a while."""
+"""Temporary network faults: partitions, slow or flapping links, and packet loss."""
 
 from collections.abc import Callable
 from random import Random
@@ -13,9 +13,10 @@ from aegis_replication.simulation.workload import Client
 
 
 class LinkFaults:
-    """Somebody who pulls cables.
+    """Injects network faults.
 
-    The nemesis says whom it meets (`victim`), does what comes `later`, and what befalls a leader `alone`.
+    The nemesis supplies three callbacks: `victim` chooses a host, `later` schedules an action, and `alone` injects
+    further faults into an isolated leader.
     """
 
     __slots__ = ("_alone", "_cluster", "_later", "_plan", "_random", "_timeout_ms", "_victim")
@@ -35,14 +36,14 @@ class LinkFaults:
         self._timeout_ms = plan.config().election_timeout_max_ms
 
     def _some_ms(self) -> float:
-        """How long a fault lasts: mostly around an election timeout, now and then much longer."""
+        """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
         return self._timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
 
     def _clients(self) -> list[Client]:
         return [client for client in self._cluster.clients.values() if client.index > 0]
 
     def partition(self) -> None:
-        """Two sides that don't reach each other."""
+        """Partition the nodes into two sides."""
         nodes = self._cluster.nodes
         self._random.shuffle(nodes)
         cut = self._random.randint(1, max(1, len(nodes) - 1))
@@ -50,26 +51,26 @@ class LinkFaults:
         self._later(2.0 * self._some_ms(), self._mend_all)
 
     def isolate(self) -> None:
-        """A node that nobody reaches, and that reaches nobody."""
+        """Cut all links between one node and its peers."""
         if host := self._victim():
             self._cluster.isolate(host.node)
             self._later(2.0 * self._some_ms(), self._mend_all)
 
     def lonely_leader(self) -> None:
-        """A leader cut off while clients press it: it gathers a long tail that nobody else will ever have."""
+        """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         leading = [host for host in up if host.leads]
         if leading and len(self._cluster.nodes) > 2:
             host = self._random.choice(leading)
             self._cluster.faults["lonely_leader"] += 1
             self._cluster.isolate(host.node)
-            host.pause()  # so that all of it comes in one turn
+            host.pause()  # so that all requests arrive in one turn
             for client in self._clients():
                 client.press(host.node, self._random.randint(1, 12))
             self._later(20.0 * self._random.random(), self._cluster.resume, host.node)
-            # Others lead by then; whoever still asks this one must not be told what was true before.
+            # Another node leads by then, and the old leader must not serve stale reads.
             self._later(self._timeout_ms * (2.0 + 3.0 * self._random.random()), self._press, host)
-            if self._random.random() < 0.6:  # so that it is still writing when it is told that its tail is in vain
+            if self._random.random() < 0.6:  # so that it is still writing when its tail is truncated
                 host.disk.speed = DiskSpeed(self._timeout_ms * (1.0 + 5.0 * self._random.random()))
                 self._later(10.0 * self._timeout_ms, self._quick_disk, host)
             self._later(self._timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
@@ -83,7 +84,7 @@ class LinkFaults:
         self._cluster.network.heal()
 
     def one_way(self) -> None:
-        """A node that is heard and hears nobody, or hears and isn't heard; or a single link, one way."""
+        """Cut a node's incoming or outgoing links, or a single link in one direction."""
         if host := self._victim():
             others = [name for name in self._cluster.nodes if name != host.node]
             if others and self._random.random() < 0.4:
@@ -92,11 +93,11 @@ class LinkFaults:
             for other in others:
                 self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
             if not is_mute:
-                self._press(host)  # what a deaf leader takes is committed by others, if at all
+                self._press(host)  # only a later leader can commit these requests
             self._later(2.0 * self._some_ms(), self._mend_all)
 
     def ring(self) -> None:
-        """Each node reaches only its two neighbours: every majority overlaps, nobody sees all."""
+        """Connect each node only to its two neighbours, so that no node reaches all others."""
         nodes = self._cluster.nodes
         self._random.shuffle(nodes)
         if len(nodes) > 3:
@@ -106,7 +107,7 @@ class LinkFaults:
             self._later(2.0 * self._some_ms(), self._mend_all)
 
     def flap(self) -> None:
-        """A link that is cut and whole in turn."""
+        """Cut and restore one link repeatedly."""
         if len(self._cluster.nodes) > 1:
             one, other = self._random.sample(self._cluster.nodes, 2)
             self._toggle(one, other, self._random.randint(4, 10))
@@ -124,7 +125,7 @@ class LinkFaults:
             self._mend_all()
 
     def slow_link(self) -> None:
-        """Packets take long, one way."""
+        """Add latency to one link in one direction."""
         if len(self._cluster.nodes) > 1:
             one, other = self._random.sample(self._cluster.nodes, 2)
             extra_ms = self._random.choice((20.0, 100.0, 400.0))
@@ -132,7 +133,7 @@ class LinkFaults:
             self._later(self._some_ms() * 2.0, self._cluster.network.slow, one, other, 0.0)
 
     def storm(self) -> None:
-        """Bad weather on all links: packets are lost, doubled and late."""
+        """Drop, duplicate and delay packets on all links."""
         network = self._cluster.network
         network.weather = Weather(
             delay_mean_ms=self._random.choice((2.0, 20.0, 60.0)),

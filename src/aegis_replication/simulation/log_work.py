@@ -1,6 +1,6 @@
-"""How a simulated node writes and flushes its log: as a real node does, inline or aside, and marked when quiet.
+"""The log writes, flushes and idle marks of a simulated node, which follow those of a real node.
 
-A flush takes virtual time. Inline it blocks the process; aside, the process handles other events meanwhile.
+A flush takes virtual time. An inline flush blocks the process; a background flush doesn't.
 """
 
 from collections.abc import Callable, Sequence
@@ -42,12 +42,12 @@ class LogWork:
         self._size_checker = LogSizeChecker(host.storage, host.disk)
         self._last_write_ms = host.clock.now_ms
         self._is_marked = False  # whether the last record is a mark. A recovered log may end without one
-        self._flushing: list[LogWrite] = []  # what is being flushed aside
+        self._flushing: list[LogWrite] = []  # the writes of the running background flush
         self._unflushed: list[LogWrite] = []  # what was written since that flush began
 
     @property
     def writes_in_flight(self) -> int:
-        """How many writes wait for a flush aside."""
+        """How many writes wait for a background flush."""
         return len(self._flushing) + len(self._unflushed)
 
     def write(self, writes: Sequence[LogWrite]) -> None:
@@ -92,10 +92,10 @@ class LogWork:
         for write in writes:
             self._host.queue_answer(Persisted(write.group, write.number))
 
-    # --- aside ---
+    # --- background flushes ---
 
     def _queue_flush(self, writes: Sequence[LogWrite]) -> None:
-        """Have `writes` flushed aside, as soon as no earlier flush is under way."""
+        """Flush `writes` in the background, as soon as no earlier flush is in progress."""
         self._unflushed.extend(writes)
         if not self._flushing:
             self._flush_in_background()
@@ -110,7 +110,7 @@ class LogWork:
         host.clock.after(flush_ms, self._when_free, host.life, self._end_flush_aside, begun, position)
 
     def _end_flush_aside(self, begun: list[tuple[int, int]], position: int) -> None:
-        """Report what a flush aside has made durable, then begin the next one if more was written meanwhile."""
+        """Report the writes of a completed background flush, and start the next flush if more writes wait."""
         host = self._host
         try:
             for sync in begun:
@@ -127,7 +127,7 @@ class LogWork:
     # --- after a turn ---
 
     def maintain(self) -> None:
-        """Take one step of the storage's maintenance, and write what waits for room on a full disk."""
+        """Take one step of storage maintenance, and retry the writes that wait for free space."""
         host = self._host
         host.storage.maintain()
         self._size_checker.check()

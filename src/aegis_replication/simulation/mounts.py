@@ -1,4 +1,4 @@
-"""Nodes start without their data, since volumes aren't mounted: a majority of them, or one that knows nobody."""
+"""Fault: a majority of the nodes, or one node without a peer list, starts with its data volume unmounted."""
 
 from collections.abc import Callable
 from random import Random
@@ -14,7 +14,7 @@ COUNTED: Final = ("majority_unmounted", "unmounted_alone")
 
 
 def about_mounts(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which nothing else goes wrong, since what a founder asks must be answered."""
+    """Return `plan`, or sometimes a plan with only this fault, since bootstrapping nodes must reach their peers."""
     if random.random() >= 0.1:
         return plan
     return msgspec.structs.replace(
@@ -31,13 +31,13 @@ class Mounts:
         self._cluster, self._random = cluster, random
 
     def begin(self) -> None:
-        """Some time after the cluster has begun."""
+        """Schedule the fault for some time after the bootstrap."""
         is_alone = self._cluster.clock.random("unmounted alone").random() < 0.5
         fault = self._unmount_one if is_alone else self._unmount
         self._cluster.clock.after(self._random.uniform(500.0, 2000.0), fault)
 
     def _unmount_one(self) -> None:
-        """Start a node that knows nobody, while the others are silent for less time than it listens."""
+        """Start an empty node without a peer list, and pause the others for part of its listening period."""
         cluster, random = self._cluster, self._random
         victim = random.choice(cluster.nodes)
         others = [name for name in cluster.nodes if name != victim]
@@ -64,7 +64,7 @@ class Mounts:
         cluster.clock.after(100.0 + 4.0 * timeout_ms, self._mount_own, victims, mounts)
 
     def _mount_empty(self, node: NodeId) -> Callable[[], None]:
-        """In the place of its own, which what comes back mounts again."""
+        """Replace the disk of `node` with an empty one. Return a function that remounts the original."""
         cluster = self._cluster
         host = cluster.hosts[node]
         disk, incarnation = host.disk, host.incarnation

@@ -1,4 +1,4 @@
-"""What becomes of a packet on its way? A network that drops, delays, duplicates, reorders, cuts and slows, by seed."""
+"""A seeded network that drops, delays, duplicates and reorders packets, with links that can be cut or slowed."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -10,13 +10,13 @@ from aegis_replication.simulation.clock import Clock
 
 
 class Weather(msgspec.Struct, frozen=True, gc=False):
-    """How good or bad the network is as a whole; links can be cut or slow besides."""
+    """A network profile: the latency and fault rates of all links. Single links can also be cut or slowed."""
 
     delay_min_ms: float = 0.3
-    delay_mean_ms: float = 1.5  # on top of the least one, exponential: so packets overtake each other
-    drop: float = 0.0  # part of the packets that never arrive
-    duplicate: float = 0.0  # part that arrives twice
-    straggle: float = 0.0  # part that arrives much later, when its sender may long have changed its mind
+    delay_mean_ms: float = 1.5  # exponential, added to the minimum, so packets are reordered
+    drop: float = 0.0  # fraction of the packets that are lost
+    duplicate: float = 0.0  # fraction that arrives twice
+    straggle: float = 0.0  # fraction that arrives much later
     straggle_max_ms: float = 1500.0
 
 
@@ -24,10 +24,10 @@ CALM = Weather()
 
 
 class Network:
-    """Carries packets between sites (nodes and clients) at virtual time.
+    """Carries packets between sites (nodes and clients) in virtual time.
 
-    If `is_orderly`, what goes over one link arrives in its order, as over TCP; only stragglers, whose connection may be
-    long gone, come in between.
+    If `is_orderly` is set, each link delivers in order, as TCP does. Only stragglers, which model packets of an earlier
+    connection, arrive out of order.
     """
 
     # fmt: off
@@ -41,25 +41,25 @@ class Network:
         self.weather = weather
         # Counts each fault that really hit a packet; shared with the whole run.
         self.faults = faults
-        # What bytes turn on their way; None: none.
+        # An optional function that corrupts packets in transit.
         self.spoil: Callable[[bytes], bytes] | None = None
         self.is_orderly = False
-        # How many disks each site has had. A connection belongs to one: what comes late from the one before is dropped.
+        # How many disks each site has had. Packets sent before the sender's disk was replaced are dropped.
         self.disks: Counter[str] = Counter()
         self._clock = clock
         self._random: Random = clock.random("network")
         self._deliver = deliver
-        # Ordered pairs (source, target) that nothing passes; one-way cuts are one pair.
+        # The cut links, as (source, target). A two-way cut has two entries.
         self._cut: dict[tuple[str, str], str] = {}
-        # Ordered pairs that take this much longer.
+        # The extra latency of slow links.
         self._extra_ms: dict[tuple[str, str], float] = {}
         # When the last packet of a link arrives, if they keep their order.
         self._latest_ms: dict[tuple[str, str], float] = {}
-        # Where packets that arrive over a link are noted.
+        # The lists that capture the packets delivered over a link.
         self._keep: dict[tuple[str, str], list[bytes]] = {}
 
     def send(self, source: str, target: str, packet: bytes, *, once: bool = False) -> None:
-        """Put one packet on its way, twice or never if the weather is bad; `once` never twice (one TCP connection)."""
+        """Send a packet, which may be dropped or duplicated. With `once` it is never duplicated, as over TCP."""
         link = (source, target)
         if link in self._cut:
             self.faults[self._cut[link]] += 1
@@ -92,7 +92,7 @@ class Network:
     def _arrive(self, source: str, target: str, packet: bytes, disk: int) -> None:
         if disk != self.disks[source]:
             return
-        # A cut also takes what was on its way, as a broken connection does.
+        # A cut also drops packets in flight, as a broken connection does.
         if (source, target) in self._cut:
             self.faults[self._cut[source, target]] += 1
             return
@@ -100,18 +100,18 @@ class Network:
             self._keep[source, target].append(packet)
         self._deliver(source, target, packet)
 
-    # --- what can be done to links ---
+    # --- fault injection ---
 
     def cut(self, source: str, target: str, *, kind: str = "partition_one_way") -> None:
-        """Nothing passes from `source` to `target` any more; the other way stays as it is."""
+        """Drop all packets from `source` to `target`. The other direction is unaffected."""
         self._cut[source, target] = kind
 
     def mend(self, source: str, target: str) -> None:
-        """The link from `source` to `target` carries packets again."""
+        """Restore the link from `source` to `target`."""
         self._cut.pop((source, target), None)
 
     def split(self, one: Iterable[str], other: Iterable[str]) -> None:
-        """Nothing passes between the two sides, either way."""
+        """Cut all links between the two sides, in both directions."""
         sides = list(one), list(other)
         for left in sides[0]:
             for right in sides[1]:
@@ -119,11 +119,11 @@ class Network:
                 self.cut(right, left, kind="partition")
 
     def slow(self, source: str, target: str, extra_ms: float) -> None:
-        """Packets from `source` to `target` take about `extra_ms` longer."""
+        """Delay packets from `source` to `target` by about `extra_ms`."""
         self._extra_ms[source, target] = extra_ms
 
     def keep(self, source: str, target: str, kept: list[bytes]) -> None:
-        """Note in `kept` what arrives over this link from now on."""
+        """Append each packet delivered over this link to `kept`."""
         self._keep[source, target] = kept
 
     def keep_nothing(self) -> None:
@@ -133,6 +133,6 @@ class Network:
         return (source, target) in self._cut
 
     def heal(self) -> None:
-        """Every link is whole and as fast as the others; the weather stays."""
+        """Restore all cut and slow links. The network profile is unchanged."""
         self._cut.clear()
         self._extra_ms.clear()

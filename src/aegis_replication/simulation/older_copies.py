@@ -1,4 +1,4 @@
-"""What if a follower's directory is an older copy of itself, as when its machine was put back to yesterday's image?"""
+"""Fault: a follower's directory is rolled back to an older copy, as when a machine image is restored."""
 
 from collections.abc import Callable
 from random import Random
@@ -17,7 +17,7 @@ COUNTED: Final = ("older_copy",)
 
 
 def about_older_copies(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which nothing else goes wrong: who has forgotten is no help to others who lose something."""
+    """Return `plan`, or sometimes a plan with only this fault, since a rolled-back node can't cover other losses."""
     if random.random() >= 0.06:
         return plan
     return msgspec.structs.replace(
@@ -35,7 +35,7 @@ class OlderCopies:
         self._copied: tuple[NodeId, Callable[[], None]] | None = None
 
     def begin(self) -> None:
-        """The one or the other."""
+        """Copy a follower's disk or, if a copy exists, roll the follower back to it."""
         if self._copied is None:
             self._copy()
         else:

@@ -1,4 +1,4 @@
-"""How does an operator change a simulated cluster? One request after another, again and again until it is answered."""
+"""A simulated operator that sends administrative requests one at a time and retries them."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class Question(NamedTuple):
-    """Any other request, as it goes to a node."""
+    """An encoded request of any kind other than ADMIN."""
 
     kind: int
     body: bytes
@@ -31,7 +31,7 @@ Wish: TypeAlias = AdminRequest | Question
 
 
 class Task:
-    """Requests that belong together, in order; with `must` none of them is ever given up."""
+    """A sequence of related requests. With `must`, each is retried until it succeeds."""
 
     __slots__ = ("begun_ms", "must", "on_done", "requests")
 
@@ -43,7 +43,7 @@ class Task:
 
 
 class Operator:
-    """Somebody with a list of tasks, who reaches every node and asks one thing at a time."""
+    """Runs a queue of tasks, one request at a time. It can reach every node."""
 
     __slots__ = ("_clock", "_nodes", "_random", "_send", "_turn", "answer", "group", "site", "target", "tasks")
 
@@ -62,22 +62,22 @@ class Operator:
         self._nodes = nodes
         self._send = send
         self._random: Random = clock.random(f"operator {index}")
-        self.target: NodeId | None = None  # who is asked next; None: anybody
+        self.target: NodeId | None = None  # the node to ask next; None for a random one
         self._turn = 0  # which attempt an answer or a timer belongs to
-        self.answer: Any = None  # to what was done last
+        self.answer: Any = None  # the result of the last successful request
 
     @property
     def is_idle(self) -> bool:
         return not self.tasks
 
     def do(self, task: Task) -> None:
-        """Begin `task` when those before it are done."""
+        """Queue `task` to run after the earlier tasks."""
         self.tasks.append(task)
         if len(self.tasks) == 1:
             self._begin()
 
     def forget_what_may(self) -> None:
-        """Give up everything that isn't a must."""
+        """Cancel all tasks that don't have `must` set."""
         self.tasks = deque(task for task in self.tasks if task.must)
         self._turn += 1
         self._begin()
@@ -106,7 +106,7 @@ class Operator:
             self._attempt()
 
     def receive(self, packet: bytes) -> None:
-        """A node's reply arrived."""
+        """Handle a node's reply."""
         turn, status, body = wire.decode_reply(packet[4:])
         if turn != self._turn or not self.tasks:
             return

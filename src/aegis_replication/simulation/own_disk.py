@@ -1,4 +1,4 @@
-"""What if the machine keeps its state on a disk of its own? A key-value machine whose transactions a crash undoes."""
+"""A key-value machine with its own simulated storage, whose unsynced transactions a power cut can undo."""
 
 from collections.abc import Iterable
 from random import Random
@@ -10,16 +10,16 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 
 COUNTED = ("machine_set_back",)
 
-_UNSYNCED_MAX = 40  # transactions; then the system writes some of them by itself
+_UNSYNCED_MAX = 40  # transactions; beyond this, the oldest become durable without a sync
 
 
 def keeps_its_state(random: Random) -> bool:
-    """Are the machines of this run such ones?"""
+    """Draw whether the machines of this run have their own storage."""
     return random.random() < 0.15
 
 
 class _State(NamedTuple):
-    """What one transaction left."""
+    """The state after one transaction."""
 
     term: int
     index: int  # type: ignore[assignment]  # the log's, not tuple.index
@@ -28,7 +28,7 @@ class _State(NamedTuple):
 
 
 class OwnDisk:
-    """Where one machine's transactions go: whole ones, in order; those since the last sync may be lost."""
+    """One machine's storage. Transactions are atomic and ordered; those since the last sync may be lost."""
 
     __slots__ = ("_disk", "_states")
 
@@ -59,13 +59,13 @@ class OwnDisk:
 
 
 class KeyValueOnDisk(KeyValueMachine):
-    """Keys and values in transactions: handlers work on memory, `commit` makes a state of it."""
+    """A transactional key-value machine. Handlers change memory, and `commit` stores the resulting state."""
 
     __slots__ = ("disk",)
 
     def __init__(self) -> None:
         super().__init__()
-        self.disk: OwnDisk  # given by whoever starts the process
+        self.disk: OwnDisk  # set when the process starts
 
     def open(self) -> tuple[int, int]:
         state = self.disk.state
@@ -96,7 +96,7 @@ class KeyValueOnDisk(KeyValueMachine):
 
 
 def own_disk(disk: SimulatedDisk, group: int) -> OwnDisk:
-    """The machine's own on that node's disk, for all of its processes."""
+    """Return the storage of the group's machine on `disk`, creating it on first use."""
     found: Any = disk.own.get(group)
     if found is None:
         found = disk.own[group] = OwnDisk(disk)

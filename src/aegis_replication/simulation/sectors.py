@@ -1,4 +1,4 @@
-"""What of one file survives? Its bytes as readers see them, and how to take back those that are not durable."""
+"""A simulated file: its visible content, and an undo log of the writes that are not durable."""
 
 from random import Random
 from typing import Final, TypeAlias
@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 SECTOR_BYTES: Final = 512
 
 Undo: TypeAlias = tuple[int, bytes | int, int]
-"""(offset, bytes that stood there, call) of a write not durable yet; (offset, length, call) once it is."""
+"""(offset, previous bytes, call) for a write that isn't durable; (offset, length, call) for one that is."""
 
 
 class SectorFile:
@@ -16,13 +16,13 @@ class SectorFile:
 
     def __init__(self) -> None:
         self.content = bytearray()
-        # The length that survives; only sectors behind it can vanish together with the growth.
+        # The durable length. A power cut can't make the file shorter than this.
         self.durable_bytes = 0
-        # In the order in which they came.
+        # The undo records, in write order.
         self.unsynced: list[Undo] = []
-        # How many writes have left `unsynced` for good: a sync that began earlier knows what it covers.
+        # How many writes have left `unsynced`. It keeps write numbers stable for a sync in progress.
         self.settled = 0
-        # The same of writes before a failed sync: the system took them for clean, so no later sync saves them.
+        # Undo records of writes before a failed sync. Their pages count as clean, so no later sync saves them.
         self.lost: list[Undo] = []
 
     @property
@@ -31,7 +31,7 @@ class SectorFile:
         return self.settled + len(self.unsynced)
 
     def write(self, offset: int, data: bytes, call: int) -> None:
-        """Readers see it at once; it is not durable yet."""
+        """Write `data`, which is visible at once but not yet durable."""
         content, after = self.content, offset + len(data)
         old = bytes(content[offset:after])
         if offset > len(content):
@@ -40,7 +40,7 @@ class SectorFile:
         self.unsynced.append((offset, old + bytes(len(data) - len(old)), call))
 
     def make_durable(self, first: int, after: int) -> list[tuple[int, int, int]]:
-        """Writes [first, after) are; returns offset, length and call of each."""
+        """Make writes [first, after) durable, and return the offset, length and call of each."""
         writes, made = self.unsynced, []
         for at in range(max(0, first - self.settled), max(0, after - self.settled)):
             offset, old, call = writes[at]
@@ -48,22 +48,22 @@ class SectorFile:
             writes[at] = (offset, length, call)
             self.durable_bytes = max(self.durable_bytes, offset + length)
             made.append((offset, length, call))
-        if not self.lost:  # else it must stay known what was written again since, and is durable now
+        if not self.lost:  # otherwise `tear` needs to know which lost ranges were durably rewritten
             gone = next((at for at, write in enumerate(writes) if not isinstance(write[1], int)), len(writes))
             del writes[:gone]
             self.settled += gone
         return made
 
     def fail_sync(self) -> None:
-        """Nothing written so far will ever be durable."""
+        """Mark all unsynced writes as lost, so that no later sync makes them durable."""
         self.lost.extend(self.unsynced)
         self.settled += len(self.unsynced)
         self.unsynced.clear()
 
     def tear(self, random: Random, keep: float, *, from_beginning: bool = False) -> bool:
-        """Take back about 1 - `keep` of the sectors that aren't durable, each to what it was before one of its writes.
+        """Revert about 1 - `keep` of the non-durable sectors, each to its content before one of its writes.
 
-        With `from_beginning` it is the first few of them, and all others are kept. Says whether there were any.
+        With `from_beginning`, revert only the first few. Returns whether any sector was reverted.
         """
         writes = self.lost + self.unsynced
         self.settled += len(self.unsynced)

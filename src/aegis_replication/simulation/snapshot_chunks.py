@@ -45,7 +45,7 @@ def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:
 
 
 def store_chunk(snapshots: SnapshotStore, request: StoreChunk) -> ChunkStored | None:
-    """Store a chunk of a leader's snapshot and return the answer; None if the disk has no room for it.
+    """Store a chunk of a leader's snapshot and return the answer; None if the disk is full.
 
     After the last chunk the snapshot is durable and has its name.
     """

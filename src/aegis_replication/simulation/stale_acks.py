@@ -1,4 +1,4 @@
-"""What if acknowledgements of long ago arrive? A leader gets them when it leads again, in a later term."""
+"""Fault: stale acknowledgements reach a leader when it leads again in a later term."""
 
 from random import Random
 from typing import Final
@@ -18,7 +18,7 @@ COUNTED: Final = ("acknowledgement_echoed",)
 
 
 def about_echoes(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one with five nodes and nothing but echoes: it takes many steps until one could do harm."""
+    """Return `plan`, or sometimes a five-node plan with only this fault, which needs many undisturbed steps."""
     if random.random() >= 0.08:
         return plan
     return msgspec.structs.replace(
@@ -27,10 +27,10 @@ def about_echoes(plan: Plan, random: Random) -> Plan:
 
 
 class Echoes:
-    """Keeps what one follower says to a leader without a majority, until that one leads in a later term.
+    """Captures a follower's messages to a minority leader, and replays them when that node leads in a later term.
 
-    The two gather a tail that the others replace by theirs, which are quiet meanwhile: so the new log is hardly longer,
-    and what was acknowledged then names entries that are others now.
+    The two nodes accumulate a tail that the majority later overwrites. Clients are paused meanwhile, so the new log
+    stays short and the old acknowledgements refer to indexes that now hold different entries.
     """
 
     __slots__ = ("_agenda", "_cluster", "_kept", "_later", "_operator", "_random", "is_under_way")
@@ -42,11 +42,11 @@ class Echoes:
         self._kept: list[bytes] = []
         self._agenda = Agenda(cluster.clock)
         self._later = self._agenda.later
-        # Anything else would spoil it.
+        # Whether the scenario is in progress. Other faults would disturb it.
         self.is_under_way = False
 
     def begin(self) -> None:
-        """A leader and one follower are cut off, and asked for a lot."""
+        """Partition the leader and one follower from the rest, and send the leader many requests."""
         cluster = self._cluster
         leading = [host for host in cluster.hosts.values() if host.is_up and host.replica(GROUP).raft.is_leader]
         if len(leading) != 1 or self.is_under_way:
@@ -71,7 +71,7 @@ class Echoes:
             self._operator.do(Task([Transfer(leader.node)], self._on_transferred, must=False))
 
     def _on_transferred(self, request: AdminRequest, done: bool) -> None:
-        """Whether it leads is seen by itself."""
+        """Ignore the outcome; `_repeat_when_leading` polls the node's role."""
 
     def _repeat_when_leading(self, leader: Host, friend: str, others: list[str], term: int, patience_ms: float) -> None:
         cluster = self._cluster
@@ -80,7 +80,7 @@ class Echoes:
             self._later(0.5, self._repeat_when_leading, leader, friend, others, term, patience_ms - 0.5)
             return
         timeout_ms = leader.settings.config.election_timeout_min_ms
-        if is_leading:  # of the others only one still reaches it
+        if is_leading:  # leave the leader connected to only one peer
             for other in (friend, *others[1:]):
                 cluster.network.split([leader.node], [other])
             self._quiet(False)
@@ -111,12 +111,12 @@ class Echoes:
             if client.index > 0 and client.stopped != is_quiet:
                 client.stopped = is_quiet
                 if is_quiet:
-                    client.crash()  # or it would ask the others for what the two have taken
+                    client.crash()  # otherwise it would retry its requests on the majority side
                 else:
                     client.begin()
 
     def settle(self) -> None:
-        """Nothing more of it."""
+        """Cancel the scenario and resume the clients."""
         self._agenda.is_over = True
         self._cluster.network.keep_nothing()
         if self._operator is not None:

@@ -1,4 +1,4 @@
-"""Whose machine is simulated? The key-value machine, or a class of your own, with requests drawn for it."""
+"""The state machine under test and its workload: the key-value machine or a user's class."""
 
 import os
 import sys
@@ -30,29 +30,29 @@ from aegis_replication.state_machine.sessions import SessionMachine
 
 
 class Workload(Protocol):
-    """Where clients get their requests from."""
+    """The source of the clients' requests."""
 
     def choose(self, client: Client, random: Random) -> Ask:
-        """The next request of `client`."""
+        """Return the next request of `client`."""
 
     def learn(self, asked: Ask, result: Any) -> None:
-        """An answer came."""
+        """Record the result of a request."""
 
     def read_all(self) -> list[Ask]:
-        """What to ask at the very end."""
+        """Return the reads to make at the end of a run."""
 
 
 class Subject(Protocol):
-    """A machine under simulation, its model, and what is asked of it."""
+    """A state machine under test, with its reference model and its workload."""
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        """A new machine for one replica."""
+        """Return a new machine for one replica."""
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        """What its answers are held to."""
+        """Return the reference model against which results are checked."""
 
     def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
-        """The requests of one run."""
+        """Return the workload of one run."""
 
 
 class KeyValueSubject:
@@ -99,8 +99,8 @@ class UserSubject:
         return UserWorkload(groups, skew, self._draw_for)
 
     def _drawers(self) -> Callable[[Random], tuple[Any, bool]]:
-        """What draws a request, and says whether it is a query."""
-        self._make()  # raises here what is wrong with the class
+        """Return a function that draws a request and reports whether it is a query."""
+        self._make()  # raises early if the class is invalid
         functions = [getattr_static(self._class, name) for name in dir(self._class)]
         methods = [method_of(function) for function in functions if callable(function) and hasattr(function, MARK)]
         commands = [method.arguments for method in methods if method.kind == COMMAND_KIND]
@@ -130,7 +130,7 @@ def _draw(random: Random, commands: list[type], queries: list[type]) -> tuple[An
 
 
 def check_size(asked: Ask, segment_bytes: int) -> None:
-    """Raises LimitExceeded for a request that no entry of a simulated log can hold: its segments are small."""
+    """Raise LimitExceeded if a request is too large for the small segments of a simulated log."""
     limit = segment_bytes - 8192
     size = len(msgspec.msgpack.encode(asked.body))
     if size > limit:
@@ -163,9 +163,9 @@ class UserWorkload:
 
 
 def find_subject(spec: str | None) -> Subject:
-    """The subject that "package.module:Class" or "path/to/file.py:Class" names; None: the key-value machine.
+    """Return the subject named "package.module:Class" or "path/to/file.py:Class"; for None, the key-value machine.
 
-    Raises InvalidArgument, saying what is wrong, for anything that isn't a StateMachine.
+    Raises InvalidArgument if `spec` doesn't name a StateMachine.
     """
     if spec is None:
         return KeyValueSubject()
@@ -181,7 +181,7 @@ def find_subject(spec: str | None) -> Subject:
 def _module(spec: str, where: str) -> ModuleType:
     try:
         if not where.endswith(".py"):
-            if (here := os.getcwd()) not in sys.path:  # a console script's path doesn't begin where the user stands
+            if (here := os.getcwd()) not in sys.path:  # a console script's path lacks the working directory
                 sys.path.insert(0, here)
             return import_module(where)
         path = Path(where)
@@ -201,7 +201,7 @@ def _module(spec: str, where: str) -> ModuleType:
 
 
 def draw_call(arguments: type, random: Random) -> Any:
-    """A command or query with arguments drawn from their types; few different ones, so that clients meet."""
+    """Draw a command or query from its argument types. Few distinct values are used, so that clients contend."""
     fields = msgspec.inspect.type_info(arguments).fields  # type: ignore[attr-defined]
     try:
         return arguments(**{field.encode_name: draw_value(field.type, random) for field in fields})
@@ -213,7 +213,7 @@ def draw_call(arguments: type, random: Random) -> Any:
 
 
 def draw_value(type_: Any, random: Random) -> Any:
-    """Some value of a type. Raises KeyError, with its name, for one that nothing is known about."""
+    """Draw a value of a type. Raises KeyError with the type's name if the type is unsupported."""
     draw = _DRAW.get(type(type_).__name__)
     if draw is None:
         raise KeyError(type(type_).__name__.removesuffix("Type"))

@@ -1,4 +1,4 @@
-"""What happened in a simulated run? A digest of all of it, and the last of it for each site, to tell as a story."""
+"""The trace of a simulated run: a digest of all events, and the most recent events of each site."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -16,9 +16,9 @@ _MOMENT = Layout("<dI")
 
 
 class Trace:
-    """Notes of everything that crosses a border: packets, flushes, faults, requests, replies.
+    """Records packets, flushes, faults, requests and replies.
 
-    The digest depends on nothing but the seed and the code: equal digests mean that two runs did the same.
+    The digest depends only on the seed and the code. Equal digests mean that two runs behaved identically.
     """
 
     __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_remembered", "_stories")
@@ -29,11 +29,11 @@ class Trace:
         self._remembered = remembered
         self._listener: Callable[[str], Any] | None = None
         self._from_step = 0
-        # The last notes of each site: (step, time, what, detail), rendered only if somebody asks.
+        # The last events of each site as (step, time, what, detail), formatted on demand.
         self._stories: dict[str, deque[tuple[int, float, str, Any]]] = {}
 
     def note(self, site: str, what: str, detail: Any = None, *, mark: bytes = b"") -> None:
-        """Remember that `what` happened at `site`; `mark` is what of the detail goes into the digest."""
+        """Record that `what` happened at `site`. `mark` represents the detail in the digest."""
         clock = self._clock
         self._digest.update(_MOMENT.pack(clock.now_ms, crc32(mark)) + f"{site} {what}".encode())
         story = self._stories.get(site)
@@ -44,7 +44,7 @@ class Trace:
             self._listener(_line(clock.now_ms, site, what, detail))
 
     def tell(self, listener: Callable[[str], Any], *, from_step: int) -> None:
-        """Call `listener` with every note from that step on, as a line."""
+        """Call `listener` with a line for each event from step `from_step` on."""
         self._listener, self._from_step = listener, from_step
 
     @property
@@ -52,7 +52,7 @@ class Trace:
         return self._digest.hexdigest()
 
     def story(self, site: str | None = None, *, last: int = 40) -> list[str]:
-        """The last notes, oldest first, of one site or of all of them together."""
+        """Return the last events of one site or of all sites, oldest first."""
         chosen: Mapping[str, deque[tuple[int, float, str, Any]]]
         chosen = self._stories if site is None else {site: self._stories.get(site, deque())}
         notes = [(step, now_ms, name, what, of) for name, each in chosen.items() for step, now_ms, what, of in each]
@@ -65,7 +65,7 @@ def _line(now_ms: float, site: str, what: str, detail: Any) -> str:
 
 
 def describe(detail: Any, width: int = 180) -> str:
-    """A value in one line, without the bytes that nobody reads."""
+    """Format a value as one line, without payload bytes."""
     if detail is None:
         return ""
     if isinstance(detail, tuple):

@@ -1,4 +1,4 @@
-"""What goes wrong with snapshots on their way? Followers fall behind; the transfer's ends die, and bytes turn in it."""
+"""Faults in snapshot transfers: lagging followers, crashes of either end, cut links and corrupt chunks."""
 
 from random import Random
 from struct import unpack_from
@@ -14,24 +14,24 @@ from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 
-_META_LENGTH_AT: Final = 33  # of an INSTALL_SNAPSHOT packet: its head's last field
-_DATA_AFTER: Final = 37  # and the meta
+_META_LENGTH_AT: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
+_DATA_AFTER: Final = 37  # offset of the data, not counting the metadata
 _STEP_MS: Final = 1.0
-_PATIENCE: Final = 1500  # steps, for a transfer to begin
+_PATIENCE: Final = 1500  # polling steps to wait for a transfer to begin
 
 COUNTED: tuple[str, ...] = ("follower_left_behind", "sender_died", "receiver_died", "transfer_cut", "chunk_damaged")
 
 
 class TransferPlan(msgspec.Struct, frozen=True):
-    """How snapshots fare in one run."""
+    """The snapshot transfer faults of one run."""
 
     is_active: bool = False
-    damaged: float = 0.0  # part of the chunks in which a bit turns
+    damaged: float = 0.0  # fraction of the chunks with a flipped bit
     bytes_per_second: int = 0  # of virtual time
 
 
 def draw_transfer_plan(random: Random) -> TransferPlan:
-    """Half of the runs leave them alone."""
+    """Draw a TransferPlan. Half of the runs have no transfer faults."""
     if random.random() < 0.5:
         return TransferPlan(bytes_per_second=random.choice((0, 100_000)))
     return TransferPlan(
@@ -42,13 +42,13 @@ def draw_transfer_plan(random: Random) -> TransferPlan:
 
 
 def quick_to_forget(config: RaftConfig, plan: TransferPlan) -> RaftConfig:
-    """The settings of a run in which followers fall behind: hardly anything stays in a log."""
+    """Return `config` with the plan's rate limit and, if the plan is active, aggressive log compaction."""
     config = config.replace(snapshot_bytes_per_second=plan.bytes_per_second)
     return config.replace(snapshot_threshold=12, trailing_entries=0) if plan.is_active else config
 
 
 class TransferFaults:
-    """Somebody who lets a follower fall behind, and strikes in the middle of the transfer that brings it up."""
+    """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 
     __slots__ = ("_agenda", "_cluster", "_later", "_of_rot", "_plan", "_random", "_rot")
 
@@ -59,14 +59,14 @@ class TransferFaults:
         self._later = self._agenda.later
 
     def begin(self) -> None:
-        """From now on."""
+        """Start injecting faults, if the plan is active."""
         if self._plan.is_active:
             self._cluster.network.spoil = self._spoil
             self._next()
             self._rot_next()
 
     def settle(self) -> None:
-        """No more of it."""
+        """Stop injecting faults."""
         self._agenda.is_over = True
         self._cluster.network.spoil = None
 
@@ -74,7 +74,7 @@ class TransferFaults:
         self._later(self._random.expovariate(1.0) * 100.0, self._leave_behind)
 
     def _rot_next(self) -> None:
-        """Whose own snapshot is damaged needs another one's."""
+        """Schedule the corruption of a node's snapshot, which forces a transfer."""
         self._later(self._of_rot.expovariate(1.0) * 1500.0, self._rot_state)
 
     def _rot_state(self) -> None:
@@ -82,7 +82,7 @@ class TransferFaults:
         self._rot_next()
 
     def _leave_behind(self) -> None:
-        """A follower stands still while the others go on and forget what it would need."""
+        """Pause a follower while the other nodes compact the entries that it needs."""
         following = [host for host in self._cluster.hosts.values() if host.is_up and not host.leads]
         if not following:
             self._next()
@@ -99,7 +99,7 @@ class TransferFaults:
         self._watch(node, _PATIENCE, self._random.choice((1, 1, 200, 500)))
 
     def _watch(self, node: NodeId, patience: int, bytes_sent: int) -> None:
-        """Wait until so much of a snapshot has left for `node`."""
+        """Wait until `bytes_sent` bytes of a snapshot have been sent to `node`, then inject a fault."""
         for host in self._cluster.hosts.values():
             replicas = host.engine.replicas.values() if host.is_up else ()
             if any(each.sending.sent_bytes(node) >= bytes_sent for each in replicas):
@@ -128,7 +128,7 @@ class TransferFaults:
         self._cluster.network.mend(other, one)
 
     def _spoil(self, packet: bytes) -> bytes:
-        """A bit turns in the data of some chunks; everything around it would be noticed at once."""
+        """Flip a bit in the data of some chunks. Corruption elsewhere in a packet would be detected at once."""
         if packet[4] != wire.INSTALL_SNAPSHOT or self._random.random() >= self._plan.damaged:
             return packet
         first = _DATA_AFTER + unpack_from("<I", packet, _META_LENGTH_AT)[0]

@@ -1,7 +1,7 @@
-"""What do clients ask, and what do they make of the answers? Sessions, retries on other nodes, and a history of it all.
+"""Simulated clients, their key-value workload, and the history of their operations.
 
-A client behaves as the real one does: it keeps a session, sends a request again under the same sequence until it has an
-answer, follows hints to the leader, and when it gives up says honestly whether it knows what became of it.
+Like the real client, a simulated one keeps a session, retries a request under the same sequence number so that it is
+deduplicated, and follows leader hints. When it gives up, it records whether the outcome is unknown.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,28 +21,28 @@ from aegis_replication.state_machine.sessions import WINDOW
 NO_EFFECT: Final = frozenset((wire.NOT_LEADER, wire.OVERLOADED, wire.INVALID, wire.FAILED, wire.DROPPED,
                               wire.NOT_AN_INTEGER, wire.REFUSED, wire.DISK_FULL, wire.LIMIT_EXCEEDED, wire.MOVED))
 # fmt: on
-"""Statuses by which a node promises that this request, as sent there, did nothing."""
+"""Statuses that guarantee that an attempt had no effect."""
 
 BEYOND_WINDOW: Final = WINDOW + 10
-WAITING_MAX: Final = 50  # requests of one client: each is sent again and again, more only measure how a log drains
+WAITING_MAX: Final = 50  # pending requests per client; more would only add retries
 
 _decode = msgspec.msgpack.Decoder().decode
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """One request as a client means it, and what it does to each key, as the checker of histories reads it."""
+    """A client request, with its action on each key for the linearizability checker."""
 
     group: GroupId
     body: Any  # a command or query of the machine
     actions: tuple[tuple[bytes, tuple[Any, ...]], ...]  # (key, action of checkers.linearizability)
     is_query: bool = False
     is_anywhere: bool = False  # a query that any replica may answer
-    staleness_ms: int = 0  # and how old its answer may be; 0: linearizable
+    staleness_ms: int = 0  # the staleness bound; 0 means linearizable
     generation: int = 1  # of a shard, in the map by which the request was made
 
 
 def _is_unique(asked: Ask) -> bool:
-    """Does it carry a value that no other request has? Only such a one is sent without a session."""
+    """Return whether the request writes a unique value. Only such commands are sent without a session."""
     return bool(asked.actions) and isinstance(asked.body, ask.Put | ask.CompareAndSet | ask.Batch)
 
 
@@ -58,7 +58,7 @@ class Session:
 
 
 class Pending:
-    """A request on its way; without a session it is a query, or a command that must not be sent twice."""
+    """A request in flight. Without a session it is a query, or a command that must not be retried."""
 
     # fmt: off
     __slots__ = ("asked", "called", "called_ms", "deadline_ms", "number", "open_attempts", "sequence", "session",
@@ -75,22 +75,22 @@ class Pending:
         self.called = called
         self.called_ms = 0.0
         self.deadline_ms = deadline_ms
-        # Rises with each attempt and answer: which of them a timer belongs to.
+        # Incremented by each attempt and reply, to identify stale timers.
         self.turn = 0
-        # Attempts of which nobody said that they did nothing.
+        # The number of attempts that may have taken effect.
         self.open_attempts = 0
-        # Up to which entry of its group everything was acknowledged when it was called; for its reader.
+        # The group's highest acknowledged index at the time of the call. A read must reflect it.
         self.since = 0
 
 
 class Journal:
-    """What all clients asked and were told, in one order of calls and returns."""
+    """The history of all clients, in one total order of calls and returns."""
 
     __slots__ = ("acknowledged", "answered", "asked", "operations", "unknown", "_moment")
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
-        # The request that each of them belongs to.
+        # The request that each operation belongs to.
         self.asked: list[Pending] = []
         # Every request that was answered, and when.
         self.answered: list[tuple[Pending, int]] = []
@@ -99,13 +99,13 @@ class Journal:
         self._moment = 0
 
     def moment(self) -> int:
-        """The next position in the order of calls and returns."""
+        """Return the next position in the order of calls and returns."""
         self._moment += 1
         return self._moment
 
 
 class Client:
-    """One client: at most `depth` requests on their way, a pause between them, one session per group."""
+    """A client with up to `depth` requests in flight, pauses between requests, and one session per group."""
 
     __slots__ = (
         "clock",
@@ -165,11 +165,11 @@ class Client:
         self.depth = depth
         self.without_session = without_session
         self.stopped = False
-        # Gives up only after a long time; for the time after everything has healed.
+        # Whether to use a long deadline, as is needed after the faults have ended.
         self.is_patient = False
         self.sessions: dict[GroupId, Session] = {}
         self.pending: dict[int, Pending] = {}
-        # What the last command that failed was answered.
+        # The reply to the last failed command.
         self.last_failure: Any = None
         self._choose = choose
         self._random = clock.random(f"client {index}")
@@ -177,7 +177,7 @@ class Client:
         self._target: dict[GroupId, NodeId] = {}
 
     def begin(self) -> None:
-        """Ask for the first time."""
+        """Schedule the first requests."""
         for _ in range(self.depth):
             self.clock.after(self._random.random() * 4 * self.pause_ms, self._next)
 
@@ -189,7 +189,7 @@ class Client:
         self.clock.after(self._random.expovariate(1.0) * self.pause_ms, self._next)
 
     def press(self, node: NodeId, count: int) -> None:
-        """Ask `count` things at once, all of one node, as long as it answers; fewer, if too many wait already."""
+        """Send a burst of `count` requests to `node`, or fewer if too many are pending."""
         if self._choose is not None and not self.stopped:
             for _ in range(min(count, WAITING_MAX - len(self.pending))):
                 asked = self._choose(self, self._random)
@@ -197,7 +197,7 @@ class Client:
                 self.ask(asked)
 
     def crash(self) -> None:
-        """The client's process ends and another takes its place: sessions are lost, outcomes stay unknown."""
+        """Restart the client. Its sessions are lost, and the outcomes of pending requests stay unknown."""
         for waiting in list(self.pending.values()):
             self._give_up(waiting)
         self.sessions.clear()
@@ -205,7 +205,7 @@ class Client:
     # --- asking ---
 
     def ask(self, asked: Ask, *, timeout_ms: float = 0.0) -> int:
-        """Send `asked`, through the group's session if it is a command; the number under which it is pending."""
+        """Send `asked` and return its request number. A command normally uses the group's session."""
         self._number += 1
         number = self._number
         deadline_ms = self.clock.now_ms + (timeout_ms or (60_000.0 if self.is_patient else 6 * self.timeout_ms))
@@ -225,7 +225,7 @@ class Client:
         return number
 
     def _open(self, group: GroupId) -> Session:
-        """A new session; its opening is a request like any other."""
+        """Create a session and send the request that opens it."""
         session = self.sessions[group] = Session(self._random.randbytes(ask.SESSION_BYTES))
         self._number += 1
         number = self._number
@@ -234,7 +234,7 @@ class Client:
         return session
 
     def _attempt(self, number: int) -> None:
-        """Send it (again), and look after it when its time is up."""
+        """Send or resend a request, and schedule its retry."""
         waiting = self.pending.get(number)
         if waiting is None:
             return
@@ -249,7 +249,7 @@ class Client:
             if waiting.sequence:
                 return  # sent as soon as the session is open
             if waiting.open_attempts:
-                # Under another name each time: an earlier opening that comes late must not revive a forgotten session.
+                # Use a new name for each attempt, so that a delayed earlier attempt can't revive an expired session.
                 session.name = self._random.randbytes(ask.SESSION_BYTES)
         waiting.turn += 1
         waiting.open_attempts += 1
@@ -295,7 +295,7 @@ class Client:
     # --- answers ---
 
     def receive(self, packet: bytes) -> None:
-        """A node's reply arrived."""
+        """Handle a node's reply."""
         number, status, body = wire.decode_reply(packet[4:])
         waiting = self.pending.get(number)
         if waiting is None:
@@ -316,12 +316,12 @@ class Client:
             self._follow(waiting, status, body)
 
     def _follow(self, waiting: Pending, status: int, body: bytes) -> None:
-        """Not here, or not now: ask where we are pointed to, or somewhere else, in a moment."""
+        """Retry a refused request shortly, on the hinted leader or a random node."""
         group = waiting.asked.group
         hint = _decode(body)[0] if status == wire.NOT_LEADER else None
         if not waiting.asked.is_anywhere:
             self._target[group] = hint if hint in self.nodes else self._draw_node(group)
-        waiting.turn += 1  # the timer of the attempt that was answered finds another turn
+        waiting.turn += 1  # invalidates the timer of the answered attempt
         self.clock.after(2.0 + self._random.random() * 20.0, self._attempt, waiting.number)
 
     def _finish(self, waiting: Pending, result: Any) -> None:
@@ -333,7 +333,7 @@ class Client:
         returned = self.journal.moment()
         self.journal.acknowledged += 1
         self.journal.answered.append((waiting, returned))
-        if not waiting.asked.staleness_ms:  # what may be old is judged by its age
+        if not waiting.asked.staleness_ms:  # stale reads are checked against their bound instead
             for key, action, answer in answers(waiting.asked, result):
                 self._record(waiting, key, action, returned, answer)
         self.on_answer(self, waiting, result)
@@ -348,7 +348,7 @@ class Client:
             self._attempt(number)
 
     def _give_up(self, waiting: Pending) -> None:
-        """Nobody will ask again. If each attempt was refused, nothing happened; else it may have, or still may."""
+        """Abandon a request. Unless every attempt was refused, a command's outcome is recorded as unknown."""
         del self.pending[waiting.number]
         self._next_soon()
         if waiting.asked.is_query or waiting.asked.body is None or waiting.open_attempts <= 0:
@@ -368,7 +368,7 @@ class Client:
 
 
 def answers(asked: Ask, result: Any) -> list[tuple[bytes, tuple[Any, ...], Any]]:
-    """What each key's register answered, given the machine's answer to the whole."""
+    """Split the result of a request into (key, action, result) for each key."""
     body = asked.body
     if not asked.actions:
         return []
@@ -391,7 +391,7 @@ def answers(asked: Ask, result: Any) -> list[tuple[bytes, tuple[Any, ...], Any]]
 
 
 class KeyValueWorkload:
-    """Draws requests on a few keys, so that clients meet."""
+    """Draws requests on a few keys, so that clients contend."""
 
     __slots__ = ("groups", "is_uniform", "keys", "seen", "skew")
 
@@ -401,15 +401,15 @@ class KeyValueWorkload:
         self.groups = list(groups)
         # Writes are puts of equal length, so that one record of the log fits exactly where another stood.
         self.is_uniform = is_uniform
-        # Part of the requests that go to the first group in any case, so that others are nearly idle.
+        # Fraction of the requests that always go to the first group, leaving the others nearly idle.
         self.skew = skew
-        # Registers hold text, counters mostly numbers; the last register is now and then incremented in vain.
+        # Registers hold text, and counters mostly numbers. Occasional increments of a register fail.
         self.keys = [b"r%d" % number for number in range(key_count)] + [b"n0", b"n1"]
-        # The last value that anybody saw of each key: what a comparison expects.
+        # The last observed value of each key, which a compare-and-set expects.
         self.seen: dict[tuple[GroupId, bytes], bytes | None] = {}
 
     def choose(self, client: Client, random: Random) -> Ask:
-        """The next request of `client`."""
+        """Return the next request of `client`."""
         group = self.groups[0] if random.random() < self.skew else random.choice(self.groups)
         key = random.choice(self.keys)
         number = f"{client.index}.{client.journal.moment()}".encode()
@@ -461,7 +461,7 @@ class KeyValueWorkload:
                 self.seen[asked.group, key] = action[1]
 
     def read_all(self) -> list[Ask]:
-        """A read of every key."""
+        """Return a read request for each key."""
         return [
             Ask(group, ask.Get(key), ((key, ("get",)),), is_query=True) for group in self.groups for key in self.keys
         ]

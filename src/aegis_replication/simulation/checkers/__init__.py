@@ -1,1 +1,1 @@
-"""What must hold in every simulated run, observed from outside the code that is to keep it."""
+"""Checkers for the invariants of simulated runs. They observe the production code from outside."""

@@ -1,4 +1,4 @@
-"""Do the replicas of a group agree? One leader and vote a term, one log, one committed prefix (Raft Figure 3)."""
+"""Checks Raft's safety properties: one leader and vote per term, matching logs, one committed prefix (Figure 3)."""
 
 from zlib import crc32
 
@@ -21,7 +21,7 @@ from aegis_replication.simulation.checkers.durability import DurabilityChecker
 
 
 class Seen:
-    """The marks of one process of a node; they start over when it restarts."""
+    """The last observed term and indexes of one process. They are reset when the node restarts."""
 
     __slots__ = ("applied", "committed", "configuration", "term")
 
@@ -56,7 +56,7 @@ class AgreementChecker:
         self.elections = 0
         # For whom each node voted in each term, itself included, as told to others.
         self.votes: dict[tuple[NodeId, Term], NodeId] = {}
-        # The highest term each node told anybody of, over all its lives.
+        # The highest term that each node has sent in a message, across restarts.
         self.spoken: dict[NodeId, Term] = {}
         # Every entry ever written anywhere: its checksum and the term of the one before it (Log Matching, §5.3).
         self.entries: dict[EntryId, tuple[int, Term]] = {}
@@ -68,7 +68,7 @@ class AgreementChecker:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
 
     def as_of(self, index: LogIndex) -> "AgreementChecker":
-        """What a group is held to that begins after committed entry `index`, with nodes that have said nothing yet."""
+        """Return a checker for a group of new nodes that starts after committed entry `index`."""
         checker = AgreementChecker(self.group, self.durability)
         checker.elections = self.elections
         checker.committed = self.committed[:index]
@@ -78,7 +78,7 @@ class AgreementChecker:
     # --- what a node says ---
 
     def on_sent(self, node: NodeId, target: NodeId, message: Message) -> None:
-        """A node votes once a term and speaks of no term below one it spoke of, over restarts too (§5.1, §5.2)."""
+        """Check that a node votes once per term and its term never decreases, even across restarts (§5.1, §5.2)."""
         pre = isinstance(message, RequestVote | VoteReply) and message.pre
         if isinstance(message, EntryFound):
             self.on_found(node, message.entry)
@@ -102,7 +102,7 @@ class AgreementChecker:
             )
 
     def on_change(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
-        """At most one leader a term, and it holds all that is committed (Election Safety, Leader Completeness)."""
+        """Check that a term has one leader, with all committed entries (Election Safety, Leader Completeness)."""
         if change.role in ("candidate", "leader"):
             self._check_whole(node, change, replica)
         if change.role != "leader":
@@ -124,19 +124,19 @@ class AgreementChecker:
             )
 
     def _check_whole(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
-        """Whose disk is damaged couldn't send what a leader must send (FAST'18)."""
+        """Check that a candidate or leader needs no repair, since it couldn't replicate corrupt data (FAST'18)."""
         if replica.raft.repair.is_needed:
             raise self._broken("a damaged disk doesn't lead", f"{node} is {change.role} of term {change.term}")
 
     # --- what a node holds ---
 
     def on_write(self, node: NodeId, write: LogWrite, replica: Replica) -> None:
-        """Two logs that hold the same id hold the same entry, after the same entry (Log Matching)."""
+        """Check that entries with the same id are equal and have the same predecessor (Log Matching)."""
         for entry in (*write.repairs, *write.entries):
             self._match(node, entry, replica)
 
     def on_found(self, node: NodeId, entry: Entry) -> None:
-        """What a disk gives back, or a node gives to another, is what a leader made under that id."""
+        """Check that an entry read from disk or sent for a repair equals the original with that id."""
         known, _ = self.entries.get(entry.id, (None, 0))
         if known is not None and known != crc32(entry.frame):
             raise self._broken(
@@ -160,7 +160,7 @@ class AgreementChecker:
             )
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
-        """Marks only rise; what is committed is the same everywhere, for ever, and on a majority of disks."""
+        """Check that term and indexes never decrease, and committed entries agree and are durable on a majority."""
         raft, seen = replica.raft, self.seen.get(node)
         if seen is None:
             seen = self.seen[node] = Seen()
@@ -172,7 +172,7 @@ class AgreementChecker:
                 f"{seen.term}, {seen.committed}, {seen.applied}",
             )
         if log.committed > seen.committed:
-            is_counted = log.committed > len(self.committed)  # not known from the snapshot that somebody has lost
+            is_counted = log.committed > len(self.committed)  # newly committed, not known from a lost snapshot
             if raft.is_leader and is_counted and log.term_at(log.committed) != raft.term:
                 raise self._broken(
                     "own term committed first",
@@ -184,7 +184,7 @@ class AgreementChecker:
             raise self._broken(
                 "applied is committed", f"{node} applied {replica.applied}, committed is {log.committed}"
             )
-        if replica.applied > seen.applied and seen.term:  # not what a machine on its own disk began with
+        if replica.applied > seen.applied and seen.term:  # skip the initial position of a durable machine
             durable = self.durability.shadow(node, self.group).applicable
             if replica.applied > durable:
                 raise self._broken("applied is durable", f"{node} applied {replica.applied}, its disk holds {durable}")
@@ -196,7 +196,7 @@ class AgreementChecker:
         is_first = len(committed) < log.committed
         for index in range(max(first, log.first), log.committed + 1):
             entry = log.get(index)
-            is_whole = log.has_whole(entry.id)  # else its disk knows that what it holds is wrong
+            is_whole = log.has_whole(entry.id)  # otherwise the node knows that its copy is corrupt
             fact = (entry.id, crc32(entry.frame) if is_whole else self.entries[entry.id][0])
             if index <= len(committed):
                 if committed[index - 1] != fact:
@@ -228,7 +228,7 @@ class AgreementChecker:
             )
 
     def _check_quorum(self, node: NodeId, replica: Replica, index: LogIndex) -> None:
-        """On the disks of a majority, or two, by what was in force when it was committed: before this turn or in it."""
+        """Check that entry `index` is durable on a quorum of the configuration before or after this turn."""
         entry, _ = self.committed[index - 1]
         holders = self.durability.holders(self.group, entry)
         now, before = replica.raft.configuration, self.seen[node].configuration
@@ -241,21 +241,21 @@ class AgreementChecker:
             )
 
     def forget(self, node: NodeId) -> None:
-        """The disk of `node` is gone: whatever comes back under that name has promised nothing."""
+        """Forget the term and votes of `node`, whose disk is lost."""
         self.spoken.pop(node, None)
         self.votes = {key: candidate for key, candidate in self.votes.items() if key[0] != node}
 
     def said_by(self, node: NodeId) -> tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]:
-        """What `forget` forgets of it, for `remember`."""
+        """Return the term and votes of `node`, for a later call of `remember`."""
         return self.spoken.get(node), {key: candidate for key, candidate in self.votes.items() if key[0] == node}
 
     def remember(self, node: NodeId, said: tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]) -> None:
-        """The disk is there again that `said` was promised on."""
+        """Restore the term and votes from `said_by`, because the node's disk is back."""
         spoken, votes = said
         if spoken is not None:
             self.spoken[node] = spoken
         self.votes.update(votes)
 
     def on_restarted(self, node: NodeId) -> None:
-        """Commit and applied marks are volatile: they start over; the term does not, `spoken` remembers it."""
+        """Reset the volatile commit and applied indexes of `node`. Its term stays in `spoken`."""
         self.seen[node] = Seen()

@@ -1,28 +1,28 @@
-"""Does a leader hold no more than it was told to, however its followers and its clients behave?"""
+"""Checks backpressure: a leader stays within its memory limits, whatever followers and clients do."""
 
 from aegis_replication._base.ids import NodeId, Term
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
 
-_FRAMES_BYTES = 1024  # around a tail's commands, at the most
+_FRAMES_BYTES = 1024  # allowance for the framing of uncommitted commands
 
 
 class PressureChecker:
-    """What each leader of one group had on its hands when it was elected, and may therefore have.
+    """Bounds each leader's backlog by the configured limit, or by its backlog at election if that is larger.
 
-    Its own no-ops and configurations, and frames around commands, come on top: they are never refused. Nor is a command
-    that is larger than the limit, when nothing else is under way: it could never be taken.
+    No-ops, configurations and framing are exempt, because they are never refused. So is a single oversized command when
+    nothing else is in flight, which could otherwise never be accepted.
     """
 
     __slots__ = ("_at_first",)
 
     def __init__(self) -> None:
-        # By leader: its term, and the bytes that wait for a majority then, and to be applied.
+        # By leader: its term, and its uncommitted and unapplied bytes at election.
         self._at_first: dict[NodeId, tuple[Term, int, int]] = {}
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
-        """A node has handled what came."""
+        """Check a leader's uncommitted and unapplied bytes after a turn."""
         raft, log = replica.raft, replica.raft.log
         if not raft.is_leader:
             self._at_first.pop(node, None)
@@ -33,14 +33,14 @@ class PressureChecker:
             at_first = self._at_first[node] = (raft.term, _taken(replica)[0], unapplied)
         _, tail_bytes, unapplied_bytes = at_first
         most = max(raft.config.max_uncommitted_bytes, tail_bytes) + _FRAMES_BYTES
-        # Frames and all it is hardly ever that much; only then is it worth looking along the tail.
+        # Scan the tail only if its size with framing exceeds the limit, which is rare.
         taken, commands = (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _taken(replica)
         if taken > most and commands > 1:
             raise InvariantBroken(
                 "a leader holds what it has room for",
                 f"{node} has taken {taken:,} bytes of commands that no majority has, {most:,} are the most",
             )
-        # What a majority has may come in one go, on top of what was being applied.
+        # A whole tail may commit at once, in addition to the entries being applied.
         most = max(raft.config.max_unapplied_bytes, unapplied_bytes) + 2 * most
         if unapplied > most:
             raise InvariantBroken(
@@ -50,7 +50,7 @@ class PressureChecker:
 
 
 def _taken(replica: Replica) -> tuple[int, int]:
-    """The commands that a leader has taken and that no majority has, as far as it knows: their bytes, and how many."""
+    """Return the size in bytes and the number of a leader's accepted but uncommitted commands."""
     log = replica.raft.log
     tail = log.slice(log.committed + 1, log.last_index + 1)
     size_bytes = sum(len(entry.payload) for entry in tail if entry.kind == Kind.COMMANDS) + replica.intake.size_bytes

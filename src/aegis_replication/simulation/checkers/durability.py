@@ -1,8 +1,7 @@
-"""Does a node remember what it said? Promises against what its disk really holds, and restarts against both.
+"""Checks each node's messages and restarts against what is durable on its disk.
 
-The shadow of a replica is its log as the disk must give it back: a write belongs to it once its flush is over. No
-message may promise more than the shadow, and a restart must find the shadow, followed by some part of what was still
-on its way to the disk, in order.
+A replica's shadow is the log that its disk must return; a write joins it when its flush completes. No message may
+promise more than the shadow holds. A restart must recover the shadow, followed by a prefix of the writes in flight.
 """
 
 from collections import deque
@@ -23,7 +22,7 @@ from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, 
 
 
 class Shadow:
-    """What one replica's disk holds for certain, and what is on its way there."""
+    """The durable state of one replica, and its writes in flight."""
 
     __slots__ = ("base", "damaged", "hard_state", "named", "snapshot", "terms", "under_way")
 
@@ -31,7 +30,7 @@ class Shadow:
         self.hard_state = HardState()
         self.base: LogIndex = 0  # entries up to here are in a snapshot
         self.terms: list[Term] = []  # of the entries after base
-        self.damaged: set[LogIndex] = set()  # entries that are known, and not whole
+        self.damaged: set[LogIndex] = set()  # indexes of corrupt entries
         self.snapshot = EntryId(0, 0)  # the newest snapshot point in the log
         # The newest snapshot that is on the disk under its name, whether or not the log was told of it.
         self.named = EntryId(0, 0)
@@ -43,27 +42,27 @@ class Shadow:
         return self.base + len(self.terms)
 
     def holds(self, entry: EntryId) -> bool:
-        """Is `entry` on this disk? What a snapshot covers is."""
+        """Return whether `entry` is in the durable log or covered by a snapshot."""
         if entry.index <= max(self.base, self.named.index):
             return True
         return entry.index <= self.last_index and self.terms[entry.index - self.base - 1] == entry.term
 
     def write(self, write: LogWrite) -> None:
-        """A write begins its way to the disk."""
+        """Record a write that is not durable yet."""
         self.under_way.append(write)
 
     def name_snapshot(self, snapshot: EntryId) -> None:
-        """A whole snapshot is durable and has its name."""
+        """Record that a complete snapshot is durable under its final name."""
         self.named = max(self.named, snapshot, key=lambda each: each.index)
 
     @property
     def applicable(self) -> LogIndex:
-        """What a machine may show: entries on this disk up to the first that isn't whole, or a snapshot there."""
+        """The highest index that may be applied: the end of the intact durable log, or of the snapshot."""
         first = min((index for index in self.damaged if index > self.named.index), default=self.last_index + 1)
         return max(first - 1, self.named.index)
 
     def settle(self, number: int) -> None:
-        """Write `number` and all before it are on disk."""
+        """Mark write `number` and all earlier writes as durable."""
         while self.under_way and self.under_way[0].number <= number:
             write = self.under_way.popleft()
             self.damaged.difference_update(entry.index for entry in write.repairs)
@@ -71,7 +70,7 @@ class Shadow:
                 self.take(part)
 
     def take(self, part: "SnapshotMeta | HardState | Entry | tuple[SnapshotMeta, bool]") -> None:
-        """One record becomes durable."""
+        """Add one record to the durable state."""
         if isinstance(part, HardState):
             self.hard_state = part
         elif isinstance(part, Entry):
@@ -88,7 +87,7 @@ class Shadow:
             # Otherwise the log is kept as it is: a trailing tail may still be asked for.
 
     def copy(self) -> "Shadow":
-        """The same certainty, with nothing under way."""
+        """Return a copy without the writes in flight."""
         twin = Shadow()
         twin.hard_state, twin.base, twin.terms = self.hard_state, self.base, list(self.terms)
         twin.snapshot, twin.named = self.snapshot, self.named
@@ -109,12 +108,12 @@ class DurabilityChecker:
     __slots__ = ("_gone", "shadows")
 
     def __init__(self) -> None:
-        # What the last disk held that each node lost: acknowledgements of it may still be on their way.
+        # The shadow of each replica's last lost disk, whose acknowledgements may still be in flight.
         self._gone: dict[tuple[NodeId, GroupId], Shadow] = {}
         self.shadows: dict[tuple[NodeId, GroupId], Shadow] = {}
 
     def shadow(self, node: NodeId, group: GroupId) -> Shadow:
-        """The shadow of one replica, empty at first."""
+        """Return the shadow of a replica, creating an empty one on first use."""
         shadow = self.shadows.get((node, group))
         if shadow is None:
             shadow = self.shadows[node, group] = Shadow()
@@ -127,12 +126,12 @@ class DurabilityChecker:
             self._gone[node, group] = shadow
 
     def holders(self, group: GroupId, entry: EntryId) -> list[NodeId]:
-        """On which nodes' disks `entry` is, for certain, or was before the disk was lost."""
+        """Return the nodes on which `entry` is durable, or was before their disk was lost."""
         disks = (*self.shadows.items(), *self._gone.items())
         return sorted({node for (node, of), shadow in disks if of == group and shadow.holds(entry)})
 
     def on_sent(self, node: NodeId, group: GroupId, target: NodeId, message: Message) -> None:
-        """No message leaves that promises what a power cut could take back."""
+        """Check that a message promises nothing that a power cut could undo."""
         check = _PROMISES.get(type(message))
         if check is not None:
             fault = check(self.shadow(node, group), node, target, message)
@@ -142,9 +141,9 @@ class DurabilityChecker:
     def on_recovered(
         self, node: NodeId, group: GroupId, recovered: RecoveredGroup, *, is_damaged: bool = False
     ) -> None:
-        """A restart finds all that was durable, and then some prefix of what was under way.
+        """Check that a restart recovers all durable state, followed by a prefix of the writes in flight.
 
-        On a damaged disk it may do with an older snapshot, or none, if the log reaches back behind that.
+        On a corrupt disk, an older snapshot or none is acceptable if the log reaches back far enough.
         """
         shadow = self.shadow(node, group)
         expected = shadow.copy()
@@ -173,7 +172,7 @@ class DurabilityChecker:
 
 
 def _difference(expected: Shadow, recovered: RecoveredGroup) -> str | None:
-    """In what `recovered` falls short of `expected`, or None."""
+    """Describe how `recovered` differs from `expected`, or return None if it matches."""
     if recovered.hard_state != expected.hard_state:
         return f"term and vote are {recovered.hard_state}, were {expected.hard_state}"
     base = recovered.base.index

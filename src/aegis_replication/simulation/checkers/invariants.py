@@ -1,4 +1,4 @@
-"""Who looks on? All checkers of a cluster, fed by its hosts and clients as things happen."""
+"""Combines all checkers of a cluster and passes them the events of hosts and clients."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -37,7 +37,7 @@ from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 _FORGETTING = ("older_copy", "rot_tail", "disk_wiped")
-"""After these a node may lack what it has acknowledged."""
+"""The faults after which a node may lack entries that it has acknowledged."""
 
 
 class InvariantChecker:
@@ -76,9 +76,9 @@ class InvariantChecker:
         self.levels: dict[GroupId, LevelsChecker] = {}
         for group in groups:
             self._add_group(group, make_model())
-        # Whose disks hold the data of another cluster.
+        # Nodes whose disks hold another cluster's data.
         self.foreign: set[NodeId] = set()
-        # All of the cluster; filled as they are made.
+        # All hosts of the cluster, added as they are created.
         self.hosts: dict[NodeId, Host] = {}
         self._make_machine, self._make_model = make_machine, make_model
 
@@ -92,7 +92,7 @@ class InvariantChecker:
         self.acknowledged[group], self.levels[group] = Acknowledged(), LevelsChecker()
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
-        """A replica's machine, watched."""
+        """Return a machine for a replica, wrapped so that its results are checked."""
         machine, checker = self._make_machine(), self.machines[group]
         if not isinstance(machine, DurableSessionMachine):
             return WatchedMachine(machine, node, checker)
@@ -148,7 +148,7 @@ class InvariantChecker:
             check_leases(host, change, self.hosts)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
-        if any(path.startswith(LOG) for path in host.disk.failed):  # another flush would say that all is well
+        if any(path.startswith(LOG) for path in host.disk.failed):  # a repeated flush would falsely succeed
             raise InvariantBroken("a failed flush is the last", f"{host.node} goes on with write {write.number}")
         self.durability.shadow(host.node, write.group).settle(write.number)
 
@@ -173,7 +173,7 @@ class InvariantChecker:
         return int(self.hosts[node].settings.config.format_highest)
 
     def forget(self, node: NodeId) -> None:
-        """The disk of `node` is gone for good."""
+        """Record that the disk of `node` is permanently lost."""
         self.foreign.discard(node)
         for group in self.groups:
             self._forget_replica(node, group)
@@ -187,13 +187,13 @@ class InvariantChecker:
         self.members[group].forget(node)
 
     def quarantine(self, node: NodeId) -> Callable[[], None]:
-        """Another disk is mounted in the place of `node`'s; what comes back says that its own is there again."""
+        """Record that the disk of `node` is unmounted. Return a function to call when it is remounted."""
         put_back = self._returning(node, self._shadows(node))
         self.forget(node)
         return put_back
 
     def copied(self, node: NodeId) -> Callable[[], None]:
-        """The disk of `node` was copied; what comes back says that the copy is in its place."""
+        """Record that the disk of `node` was copied. Return a function to call when the copy replaces it."""
         return self._returning(node, {key: shadow.copy() for key, shadow in self._shadows(node).items()})
 
     def _shadows(self, node: NodeId) -> dict[tuple[NodeId, GroupId], Shadow]:
@@ -211,12 +211,12 @@ class InvariantChecker:
         return put_back
 
     def bring(self, node: NodeId, other: "InvariantChecker") -> None:
-        """The disk of `node` comes from another cluster, which `other` has watched."""
+        """Record that the disk of `node` comes from the cluster that `other` has checked."""
         self.foreign.add(node)
         self.durability.shadows.update(other._shadows(node))
 
     def go_back(self, group: GroupId, index: LogIndex) -> None:
-        """Nodes of another cluster begin with the state after entry `index`; those of this one are off for good."""
+        """Rewind the checkers for a new cluster that is restored from the state after entry `index`."""
         self.agreement[group] = self.agreement[group].as_of(index)
         self.machines[group] = self.machines[group].as_of(index, self._make_model())
         self.members[group] = MembersChecker(group, self.durability, self._format_highest)
@@ -226,11 +226,11 @@ class InvariantChecker:
     # --- clients ---
 
     def on_called(self, pending: Pending) -> None:
-        """A client asks: whatever it will be told includes everything acknowledged until now."""
+        """Record the highest acknowledged index, which the reply to this request must reflect."""
         pending.since = self.machines[pending.asked.group].acknowledged
 
     def on_answer(self, client: Client, pending: Pending, result: Any) -> None:
-        """A client was told something: is it what the committed log says?"""
+        """Check a client's result against the committed log."""
         group = pending.asked.group
         machine, committed = self.machines[group], len(self.agreement[group].committed)
         body = pending.asked.body
@@ -254,14 +254,14 @@ class InvariantChecker:
     # --- at the end ---
 
     def on_end(self, hosts: Sequence[Host], journal: Journal) -> None:
-        """All replicas stand at the same entry with the same state, and the history of all clients is linearizable."""
+        """Check that the members' states agree and that the clients' history is linearizable."""
         for group in self.groups:
             holders = holding(hosts, group)
             newest = max((host.replica(group).raft for host in holders), key=lambda raft: raft.log.committed)
             members = newest.configuration.members
             for host in holders:
                 if host.node not in members:
-                    continue  # it was removed: it stays where it was
+                    continue  # a removed node doesn't catch up
                 replica = host.replica(group)
                 self.machines[group].compare(host.node, replica.applied, replica.machine.digest())
             model = self.machines[group].model
@@ -276,7 +276,7 @@ class InvariantChecker:
             raise InvariantBroken("linearizable per key", str(anomaly))
 
     def _check_by_log(self, journal: Journal) -> linearizability.Anomaly | None:
-        """With the log as a witness, where clients' answers alone allow too many orders."""
+        """Check linearizability with the log order as witness, for histories that are too expensive to search."""
         placed: list[tuple[int, Operation]] = []
         reads: list[Operation] = []
         for operation, pending in zip(journal.operations, journal.asked, strict=True):
@@ -288,12 +288,12 @@ class InvariantChecker:
         return check_in_order(placed, reads)
 
     def _position(self, pending: Pending) -> int:
-        """When the log applied a command, in the order of all effects; 0: never."""
+        """Return a command's position in the order of effects, or 0 if it was never applied."""
         name = pending.session.name if pending.session is not None else b""
         return self.machines[pending.asked.group].model.position(name, pending.sequence, pending.asked.body)
 
     def _check_real_time(self, journal: Journal) -> None:
-        """A command that was over before another was asked for has its effect before it."""
+        """Check that a command that returned before another was called took effect first."""
         for group in self.groups:
             commands = [
                 each for each in journal.answered if each[0].asked.group == group and not each[0].asked.is_query

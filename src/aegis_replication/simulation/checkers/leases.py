@@ -1,4 +1,4 @@
-"""Is a leader with a lease really alone? And is an answer never older than it may be?"""
+"""Checks that leases are exclusive, and tracks acknowledgements for checking bounded-staleness reads."""
 
 from bisect import bisect_left
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from aegis_replication.simulation.host import Host
 
 
 def check_leases(host: Host, change: RoleChanged, hosts: Mapping[NodeId, Host]) -> None:
-    """Nobody is elected while an earlier leader may still answer reads without asking (thesis §6.4.1)."""
+    """Check that no leader is elected while an earlier leader's lease is valid (thesis §6.4.1)."""
     if change.role != "leader":
         return
     for other in hosts.values():
@@ -27,7 +27,7 @@ def check_leases(host: Host, change: RoleChanged, hosts: Mapping[NodeId, Host]) 
 
 
 class Acknowledged:
-    """What clients were told of, over time: whoever asks for answers of a bounded age is told no less."""
+    """The highest acknowledged index over time, which is the lower bound for bounded-staleness reads."""
 
     __slots__ = ("_indexes", "_moments_ms")
 
@@ -36,12 +36,12 @@ class Acknowledged:
         self._indexes: list[LogIndex] = []  # rising
 
     def note(self, now_ms: float, index: LogIndex) -> None:
-        """Some client was told of what entry `index` did."""
+        """Record that entry `index` was acknowledged to a client."""
         if not self._indexes or index > self._indexes[-1]:
             self._moments_ms.append(now_ms)
             self._indexes.append(index)
 
     def before(self, moment_ms: float) -> LogIndex:
-        """The highest entry that was told of before `moment_ms`."""
+        """Return the highest index that was acknowledged before `moment_ms`."""
         position = bisect_left(self._moments_ms, moment_ms)
         return self._indexes[position - 1] if position else 0

@@ -1,4 +1,4 @@
-"""Could one register per key, asked one request at a time, have given these answers? (Wing and Gong 1993; Lowe 2017.)
+"""A linearizability checker that models each key as a register (Wing and Gong 1993; Lowe 2017).
 
 Linearizability is local: a history is linearizable if each key's part of it is, so keys are checked one by one. Within
 a key the search is Lowe's just-in-time one: walk through calls and returns in real-time order and keep every
@@ -18,10 +18,10 @@ UNKNOWN: Final = "unknown"
 FOREVER: Final = 2**62
 
 CONFIGURATIONS_MAX: Final = 4_000
-"""So many are tried for one answer ..."""
+"""The most configurations to try for one return before raising Undecided."""
 
 WORK_MAX: Final = 50_000_000
-"""... and so many for all answers of one key; beyond either nothing is said about the history."""
+"""The most configurations to try for one key before raising Undecided."""
 
 Configuration: TypeAlias = tuple[Any, int]
 
@@ -57,11 +57,11 @@ class Anomaly(NamedTuple):
 
 
 class Undecided(Exception):
-    """The history has too many orders to try: nothing is said about it."""
+    """The search exceeded its limits, so it is unknown whether the history is linearizable."""
 
 
 def step(state: Any, action: tuple[Any, ...]) -> tuple[Any, Any]:
-    """The register itself: the state after `action`, and its answer."""
+    """Apply `action` to a register, and return the new state and the result."""
     match action:
         case ("get",):
             return state, state
@@ -85,7 +85,7 @@ def step(state: Any, action: tuple[Any, ...]) -> tuple[Any, Any]:
 
 
 def check(history: Iterable[Operation]) -> Anomaly | None:
-    """The first anomaly of the keys in order, or None for a linearizable history. Raises Undecided if hopeless."""
+    """Return the first anomaly in key order, or None if the history is linearizable. May raise Undecided."""
     by_key: dict[str, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
@@ -98,7 +98,7 @@ def check(history: Iterable[Operation]) -> Anomaly | None:
 
 def check_key(operations: Sequence[Operation]) -> Anomaly | None:
     """As `check`, for the operations of one key."""
-    # Reads without an answer say nothing; every other one may matter even if nobody heard of it.
+    # Unanswered reads constrain nothing, but unanswered writes may have taken effect.
     operations = [op for op in operations if op.returned != FOREVER or op.action[0] != "get"]
     moments = sorted(
         [(op.called, 0, number) for number, op in enumerate(operations)]
@@ -127,9 +127,9 @@ def check_key(operations: Sequence[Operation]) -> Anomaly | None:
 def _place(
     configurations: set[Configuration], wanted: int, open_: list[int], operations: Sequence[Operation], unanswered: int
 ) -> tuple[set[Configuration], int]:
-    """Every configuration in which `wanted` has had its effect, its bit taken out: it is past for all others now.
+    """Return all configurations in which `wanted` has taken effect, and the number of configurations tried.
 
-    Also how many were tried.
+    The bit of `wanted` is cleared in the result, because that operation is no longer open.
     """
     bit = 1 << wanted
     placed: set[Configuration] = set()
@@ -149,7 +149,7 @@ def _place(
             operation = operations[number]
             if operation.returned == FOREVER:
                 if operation.action in offered:
-                    continue  # an equal one was called earlier: whatever this one could do, that one can
+                    continue  # an equal operation that was called earlier subsumes this one
                 offered.add(operation.action)
             after, answer = step(state, operation.action)
             if operation.returned != FOREVER and answer != operation.result:
@@ -167,7 +167,7 @@ def _included(configuration: Configuration) -> int:
 
 
 class _Memo:
-    """Which configurations were met already, or better ones.
+    """The visited configurations, used to prune repeated and dominated ones.
 
     An operation that never returns may take effect at any time, so it stays open for ever: n of them could mean 2^n
     configurations. But one that has spent fewer of them can do whatever an otherwise equal one can.

@@ -1,4 +1,4 @@
-"""Does every replica's machine do the same, and the right thing? Results, digests and sessions, entry by entry."""
+"""Checks each replica's results, digests and sessions against the other replicas and a reference model."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -25,7 +25,7 @@ DIGEST_EVERY = 16  # entries; a digest costs as much as the whole state
 
 
 class MachineChecker:
-    """What all machines of one group did, seen by the ones that came first, and what its model says to it."""
+    """Compares the machines of one group with the first to apply each entry, and that one with the model."""
 
     __slots__ = ("acknowledged", "altered", "digests", "entries", "group", "last_checked", "model", "results")
 
@@ -37,16 +37,16 @@ class MachineChecker:
         self.digests: dict[LogIndex, tuple[str, NodeId]] = {}
         self.last_checked: LogIndex = 0
         self.entries: list[Entry] = []  # that the model has seen
-        # Nodes whose state was changed without a command: what they do is held to nothing until they are filled anew.
+        # Nodes whose state was deliberately corrupted. They are not checked until they are wiped.
         self.altered: set[NodeId] = set()
-        # Highest entry whose effect some client was told of. What is read from now on must include it.
+        # The highest index acknowledged to a client. Later reads must reflect it.
         self.acknowledged: LogIndex = 0
 
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
 
     def as_of(self, index: LogIndex, model: SessionModel) -> "MachineChecker":
-        """What a group is held to that begins with the state after entry `index`; `model` has seen nothing yet."""
+        """Return a checker for a group that starts from the state after entry `index`. `model` must be new."""
         checker = MachineChecker(self.group, model)
         checker.entries = [entry for entry in self.entries if entry.index <= index]
         for entry in checker.entries:
@@ -57,7 +57,7 @@ class MachineChecker:
         return checker
 
     def on_applied(self, node: NodeId, entry: Entry, results: Sequence[Any], machine: Machine) -> None:
-        """Equal entries give equal results and states on every node; the first to apply one is held to the model."""
+        """Check an entry's results and state against other nodes, or against the model if `node` is the first."""
         if node in self.altered:
             return
         index = entry.index
@@ -81,13 +81,13 @@ class MachineChecker:
             self.compare(node, index, machine.digest())
 
     def compare(self, node: NodeId, index: LogIndex, digest: str) -> None:
-        """Equal applied indexes, equal states."""
+        """Check that replicas with the same applied index have the same digest."""
         known, first = self.digests.setdefault(index, (digest, node))
         if known != digest:
             raise self._broken("machines agree", f"{node} has state {digest} after entry {index}, {first} had {known}")
 
     def on_acknowledged(self, session: bytes, sequence: int, answer: Answer, committed: LogIndex) -> None:
-        """A client may be told only what the committed log made of its command."""
+        """Check that an acknowledged command is committed and has the result that the model gives."""
         index, expected = self.model.answers.get((session, sequence), (0, None))
         if not index or index > committed:
             raise self._broken(
@@ -105,7 +105,7 @@ class MachineChecker:
     def on_page(
         self, items: dict[bytes, tuple[bytes, int]], keys: Iterable[bytes], since: LogIndex, until: LogIndex
     ) -> None:
-        """A list shows one state of all its keys together, no older than what was acknowledged at its call."""
+        """Check that a read of `keys` matches a single state between entries `since` and `until`."""
         model, keys = self.model, sorted(keys)
         assert isinstance(model, KeyValueModel), f"lists of keys, for a {type(model).__name__}"
         for index in range(until, since - 1, -1):
@@ -117,7 +117,7 @@ class MachineChecker:
 
 
 class WatchedMachine:
-    """A machine as its replica sees it, with the checker looking on."""
+    """Wraps a machine and reports each applied entry to the checker."""
 
     __slots__ = ("_checker", "_node", "applied", "inner")
 
@@ -160,7 +160,7 @@ class WatchedMachine:
 
 
 class WatchedDurableMachine(WatchedMachine):
-    """A machine on a disk of its own, likewise."""
+    """A WatchedMachine for a machine with its own storage."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""Are members changed so that no two majorities can decide apart? One step at a time, each overlapping the last."""
+"""Checks membership changes and leadership transfers. The quorums of consecutive configurations must overlap."""
 
 from collections.abc import Callable
 
@@ -25,14 +25,14 @@ class MembersChecker:
         self._durability = durability
         # At which entry each learner came in, as the first log that held it says.
         self._added: dict[NodeId, LogIndex] = {}
-        # Since when a leader has led in a term without being a voter, its removal committed.
+        # By (leader, term): when its removal from the voters was first seen committed.
         self._removed: dict[tuple[NodeId, Term], float] = {}
 
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self._group}: {detail}")
 
     def on_write(self, node: NodeId, write: LogWrite, replica: Replica) -> None:
-        """Each configuration shares a voter with every majority of the one before it (thesis §4.1, §4.3)."""
+        """Check that the quorums of each new configuration overlap those of the previous one (thesis §4.1, §4.3)."""
         for entry in write.entries:
             if entry.kind != Kind.CONFIGURATION or replica.raft.log.term_at(entry.index) != entry.term:
                 continue
@@ -53,7 +53,7 @@ class MembersChecker:
                     f"{node} turns to format {made.format} at entry {index}, {member} knows "
                     f"{self._format_highest(member)}",
                 )
-        for newcomer in set(made.learners) - before.members:  # not a voter that was demoted: it held its part until now
+        for newcomer in set(made.learners) - before.members:  # excludes demoted voters
             self._added[newcomer] = index
         for promoted in set(made.voters) - set(before.voters):
             added = self._added.get(promoted, 0)
@@ -68,7 +68,7 @@ class MembersChecker:
         self._added.pop(node, None)
 
     def on_sent(self, node: NodeId, target: NodeId, message: Message, replica: Replica) -> None:
-        """Only who holds everything is told to take over (thesis §3.10), and nobody what its program doesn't know."""
+        """Check that a leadership transfer's target has caught up (thesis §3.10), and `target` supports `message`."""
         if isinstance(message, EntriesWanted) and self._format_highest(target) < FORMAT_NEEDED:
             raise self._broken(
                 "no message that its receiver doesn't know",
@@ -85,7 +85,7 @@ class MembersChecker:
                 )
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
-        """A leader whose removal is committed is on its way out."""
+        """Check that a leader steps down soon after its removal is committed."""
         raft = replica.raft
         if raft.is_leader and not raft.configuration.is_voter(node):
             is_over = raft.log.committed >= raft.configuration_index
@@ -96,7 +96,7 @@ class MembersChecker:
 
 
 def overlap(before: Configuration, after: Configuration) -> bool:
-    """Does every majority that decides by `before` share a voter with every one that decides by `after`?"""
+    """Return whether every quorum of `before` shares a voter with every quorum of `after`."""
     old, new = set(before.voters), set(after.voters)
     if before.is_joint:
         return new == old and (not after.is_joint or after.outgoing == before.outgoing)

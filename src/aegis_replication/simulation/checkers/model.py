@@ -1,4 +1,4 @@
-"""What should the key-value machine have answered? A slow, plain twin of it that forgets nothing.
+"""A simple reference model of the key-value machine that keeps its whole history.
 
 It follows the documented meaning of commands and sessions, not the machine's code: every command that a session sends
 has its effect at most once, for ever.
@@ -27,12 +27,12 @@ def failure(status: int) -> Answer:
 
 
 def plain(result: Any) -> Answer:
-    """A machine's result as a model gives it."""
+    """Convert a machine's result to the model's representation."""
     return failure(result.status) if type(result) is Failure else _plain(_encode(result))
 
 
 class _ModelSession:
-    """All that a session ever asked for."""
+    """A session with the results of all its commands."""
 
     __slots__ = ("answers", "floor", "stamp", "used")
 
@@ -44,7 +44,7 @@ class _ModelSession:
 
 
 class SessionModel:
-    """The sessions around any machine's model: each of their commands has its effect once, at its place in the log."""
+    """The base class of models. It deduplicates commands by session, so that each takes effect once."""
 
     __slots__ = (
         "answers",
@@ -58,32 +58,32 @@ class SessionModel:
     )
 
     promise: ClassVar[str] = "commands have their effect exactly once"
-    """What is broken when the machine answers otherwise."""
+    """The invariant to report if the machine's result differs from the model's."""
 
     def __init__(self, sessions_max: int, idle_ms: int) -> None:
         self.sessions_max = sessions_max
         self.idle_ms = idle_ms
-        # Living sessions; those forgotten are gone.
+        # The sessions that have not expired.
         self.sessions: dict[bytes, _ModelSession] = {}
         # What became of each command of a session, for ever: (index of its entry, answer).
         self.answers: dict[tuple[bytes, int], tuple[int, Answer]] = {}
-        # When each command of a session had its effect, in the order of all effects, and each one without a session, by
-        # what it asks (of use only if it differs from all others).
+        # Each command's position in the order of effects. Commands without a session are keyed by their encoded body,
+        # which must be unique to be useful.
         self.positions: dict[tuple[bytes, int], int] = {}
         self.plain_positions: dict[bytes, int] = {}
         self._position = 0
         self._stamp = 0
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """The commands of an entry."""
+        """Return the commands of an entry."""
         raise NotImplementedError
 
     def carry_out(self, body: Any) -> Answer:
-        """What the machine makes of a command that is to have its effect now."""
+        """Execute a command and return its result."""
         raise NotImplementedError
 
     def apply(self, entry: Entry) -> list[Answer]:
-        """The answers to the commands of `entry`, in order."""
+        """Apply `entry` and return the results of its commands, in order."""
         self._stamp = entry.stamp
         idle = [name for name, each in self.sessions.items() if each.stamp < entry.stamp - (self.idle_ms << 16)]
         for name in idle:
@@ -123,7 +123,7 @@ class SessionModel:
         return 1024
 
     def position(self, session: bytes, sequence: int, body: Any) -> int:
-        """When a command had its effect, in the order of all effects; 0: never."""
+        """Return a command's position in the order of effects, or 0 if it was never applied."""
         if session:
             return self.positions.get((session, sequence), 0)
         return self.plain_positions.get(_encode(body), 0)
@@ -153,7 +153,7 @@ class KeyValueModel(SessionModel):
         return answers
 
     def at(self, index: int, key: bytes) -> tuple[bytes, int] | None:
-        """What `key` held after entry `index`."""
+        """Return the value and version of `key` after entry `index`, or None if it was absent."""
         found = None
         for changed, value in reversed(self.history.get(key, ())):
             if changed <= index:
@@ -178,7 +178,7 @@ class KeyValueModel(SessionModel):
         return answer
 
     def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
-        """Its answer, and whether it wrote; what it wrote counts only then."""
+        """Return an operation's result and whether it wrote. If it didn't, the caller discards its changes."""
         items = self.items
         match body:
             case ask.Put(key, value):

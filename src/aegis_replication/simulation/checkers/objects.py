@@ -22,7 +22,7 @@ class Verdict(NamedTuple):
 
 
 class Tally:
-    """The updates of all clients. Each acknowledged one has the marks of its answer, where those are known."""
+    """The updates of all clients. Each acknowledged update has the version vector of its reply, if known."""
 
     def __init__(self) -> None:
         self.increments: list[Versions] = []

@@ -1,4 +1,4 @@
-"""Does time go on in the stamps of a leader's entries, however its wall clock is set?"""
+"""Checks that the timestamps of a leader's entries advance steadily, even if its wall clock jumps."""
 
 from aegis_replication._base.ids import LogIndex, NodeId, Term
 from aegis_replication._core.replica.replica import Replica
@@ -7,7 +7,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
 
 _SMALL_LEAPS = 5
-"""So many leaps that are small enough to be followed at once may come between two entries."""
+"""How many small clock jumps, which timestamps follow at once, may occur between two entries."""
 
 
 class StampChecker:

@@ -1,4 +1,4 @@
-"""Transactions over shards: a slow twin of a shard's machine, and the one serial order that all answers must fit.
+"""A reference model of a shard's machine, and the serial order that all cross-shard transactions must fit.
 
 That order is the one in which entries are first applied, in any shard. A transaction has its whole effect at its
 Commit, also in the shards that are told later. Each answer must fit a moment between its call and its return, which is
@@ -43,7 +43,7 @@ class Ledger:
         self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
 
     def on_outcome(self, transaction: bytes, is_committed: bool, who: str) -> None:
-        """Check that `who` is told what the anchor's log says, now and for ever."""
+        """Check that the outcome reported to `who` matches the primary shard's log, and record an abort as final."""
         if is_committed != (transaction in self.committed):
             told = "committed" if is_committed else "aborted"
             raise InvariantBroken("one outcome", f"{who} is wrongly told that {format_id(transaction)} is {told}")
@@ -97,7 +97,7 @@ class ShardModel(KeyValueModel):
         if all(found != {key: state[key] for key in keys if key in state} for state in self.serial[since:]):
             raise InvariantBroken("strictly serializable", f"a read shows {found}, which held at no time of its call")
 
-    # --- the twin ---
+    # --- the reference model ---
 
     def carry_out(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""

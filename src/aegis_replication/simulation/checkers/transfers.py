@@ -1,4 +1,4 @@
-"""What must hold of snapshots on their way, and when they have come?"""
+"""Checks the flow control of snapshot transfers and the integrity of stored snapshots."""
 
 from typing import Any
 
@@ -11,10 +11,10 @@ from aegis_replication.log import SnapshotMeta
 
 
 def check_named(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
-    """A snapshot has its name only when every byte of it is right: nobody looks again before it is needed."""
+    """Check that a snapshot is intact when it gets its final name, since it isn't verified again until needed."""
     found = host.storage.snapshots.newest(group)
     if found is not None and found.index > meta.index:
-        return  # a leader's came while this one was written, and has taken its place already
+        return  # a newer snapshot from the leader has already replaced it
     if found != meta:
         raise InvariantBroken("named snapshots are whole", f"{host.node} named {meta.id} and has {found}")
     try:
@@ -25,7 +25,7 @@ def check_named(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
 
 
 def check_sent(node: NodeId, target: NodeId, message: Message, replica: Replica, chunk_bytes: int) -> None:
-    """A follower, and the network to it, never has to bear more than a window of chunks."""
+    """Check that at most one window of chunks is in flight to a follower."""
     if isinstance(message, InstallSnapshot):
         in_flight = replica.sending.in_flight_bytes(target)
         if in_flight > WINDOW_CHUNKS * chunk_bytes:

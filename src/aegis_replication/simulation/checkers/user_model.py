@@ -1,4 +1,4 @@
-"""What should a user's own machine have answered? Another instance of it, which gets every command once."""
+"""The reference model for a user's machine: another instance of the class, which applies each command once."""
 
 from collections.abc import Callable
 from typing import Any, ClassVar, Union
@@ -23,7 +23,7 @@ class Query(msgspec.Struct, frozen=True):
 
 
 class UserModel(SessionModel):
-    """Behind the model's sessions, the user's class itself."""
+    """A model that runs the user's class with the session handling of SessionModel."""
 
     __slots__ = ("_decode", "_entries", "_make", "_queries", "machine")
 
@@ -55,11 +55,11 @@ class UserModel(SessionModel):
         return failure(INVALID) if body is None else plain(self.machine.handlers[type(body)](body))
 
     def on_query(self, query: Query) -> None:
-        """Judged at the end, when all states are gone through once more."""
+        """Record a query for `check_queries`."""
         self._queries.append(query)
 
     def check_queries(self) -> None:
-        """Each query shows a state that the machine was in between its call and its return."""
+        """Replay the log and check that each query matches a state between its call and its return."""
         twin = UserModel(self._make, self.sessions_max, self.idle_ms)
         waiting = sorted(self._queries, key=lambda query: query.since)
         first = 0  # the state now is that after entries [first, entry.index)

@@ -1,4 +1,4 @@
-"""Does the order in which the log applied commands explain every answer? A proof of linearizability, or its refutation.
+"""Checks linearizability with the log order as the witness.
 
 The machine carries commands out in the log's order, so no other order can be the right one: where a search through all
 orders would take too long, this one is enough. It must respect real time, and every read must fit between two writes.
@@ -11,11 +11,11 @@ from typing import Any
 from aegis_replication.simulation.checkers.linearizability import FOREVER, Anomaly, Operation, step
 
 Placed = tuple[int, Operation]
-"""Where the log applied an operation (rises in the order of effects), and the operation."""
+"""An operation's position in the order of effects, and the operation."""
 
 
 def check_in_order(placed: Iterable[Placed], reads: Iterable[Operation]) -> Anomaly | None:
-    """The first anomaly of the keys in order; `placed` are the writes that the log holds, `reads` have answers."""
+    """Return the first anomaly in key order, or None. `placed` are the logged writes, `reads` the answered reads."""
     writes_by_key: dict[str, list[Placed]] = {}
     for write in placed:
         writes_by_key.setdefault(write[1].key, []).append(write)
@@ -35,7 +35,7 @@ def _check_key(key: str, writes: Sequence[Operation], reads: Sequence[Operation]
     latest_call = 0
     for position, write in enumerate(writes):
         state, answer = step(states[-1], write.action)
-        # One that was over before an earlier one in the log was even called is in the wrong place.
+        # A write violates real-time order if it returned before an earlier write in the log was called.
         if write.returned < latest_call or (write.returned != FOREVER and answer != write.result):
             return _anomaly(key, write, states[-1:], writes[max(0, position - 6) : position])
         latest_call = max(latest_call, write.called)
@@ -49,7 +49,7 @@ def _place_reads(
     """Give each read, in the order of their calls, the earliest place that real time and its answer allow."""
     returns = sorted((write.returned, position) for position, write in enumerate(writes))
     over = [returned for returned, _ in returns]
-    furthest = [0]  # how many writes from the front must come before, once so many have returned
+    furthest = [0]  # by number of returned writes: the length of the log prefix that a read must follow
     for _, position in returns:
         furthest.append(max(furthest[-1], position + 1))
     ended: list[tuple[int, int]] = []  # (returned, place) of reads, with rising places as far as it matters

@@ -1,4 +1,4 @@
-"""Mutants: known bugs that simulated runs must find, built from outside into production code that has no switch."""
+"""Mutants: known bugs that are patched into the production code and that simulated runs must detect."""
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants.backpressure import PRESSURE
@@ -40,7 +40,7 @@ MUTANTS: tuple[Mutant, ...] = (
 
 
 def find(name: str) -> Mutant:
-    """The mutant of that name. Raises InvalidArgument, naming them all."""
+    """Return the mutant called `name`. Raises InvalidArgument, listing all names, if there is none."""
     for mutant in MUTANTS:
         if mutant.name == name:
             return mutant

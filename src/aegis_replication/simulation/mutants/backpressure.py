@@ -1,4 +1,4 @@
-"""Mistakes with the bounds on what a leader takes."""
+"""Mutants of a leader's backpressure."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ def _there_is_room(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
 
 
 def _only_the_log_counts(shortage: Any, intake: Intake, size_bytes: int, applied: LogIndex) -> str:
-    """What waits for its entry has cost nothing yet, as if the log were all that takes memory."""
+    """Ignore the queued commands that are not in the log yet."""
     size, intake.size_bytes = intake.size_bytes, 0
     result: str = shortage(intake, size_bytes, applied)
     intake.size_bytes = size

@@ -1,4 +1,4 @@
-"""Mistakes in the comparison of replicas while they run."""
+"""Mutants of the online comparison of replica states."""
 
 from typing import Any
 

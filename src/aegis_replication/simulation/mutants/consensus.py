@@ -1,4 +1,4 @@
-"""Mistakes with Raft's rules (Raft Figure 2, §5.2 to §5.4, §7; thesis §6.4)."""
+"""Mutants of Raft's rules (Raft Figure 2, §5.2 to §5.4, §7; thesis §6.4)."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -72,7 +72,7 @@ def _commit_any_term(leader: Leader) -> None:
 
 
 def _adopt_and_cut(adopt: Any, log: ReplicatedLog, previous: EntryId, entries: tuple[Entry, ...]) -> LogIndex:
-    """Whatever lies behind the leader's entries goes, in conflict or not: a late, short append cuts too much."""
+    """Truncate the log after the appended entries even without a conflict, so a delayed append removes too much."""
     last: LogIndex = adopt(log, previous, entries)
     if entries and log.first <= last < log.last_index:
         log._truncate(last + 1)
@@ -106,7 +106,7 @@ def _hear_strangers(step: Any, raft: Raft, source: NodeId, message: Message) -> 
 
 
 def _hear_late_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
-    """What they say of the log; rounds of contact are another matter."""
+    """Accept the match index, but not the heartbeat round, of an acknowledgement from an earlier term."""
     if raft.is_leader and isinstance(message, AppendReply) and message.term < raft.term:
         message = msgspec.structs.replace(message, term=raft.term, round=0)
     step(raft, source, message)
@@ -173,7 +173,7 @@ def _read_at_once(contact: Contact, ticket: int, *, by_lease: bool = True) -> No
 
 
 def _drop_what_waits(give_up: Any, replica: Replica, effects: Any) -> None:
-    """Commands in the log are answered as if they were gone."""
+    """Report commands that are in the log as dropped instead of unknown."""
     first = len(effects.replies)
     give_up(replica, effects)
     for position in range(first, len(effects.replies)):
@@ -191,7 +191,7 @@ def _take_any_snapshot(follower: Follower, source: NodeId, message: InstallSnaps
 
 
 def _restore_any_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
-    commands, newest = flow._commands, flow.snapshots.newest  # a file that is older than that is gone by now
+    commands, newest = flow._commands, flow.snapshots.newest  # older snapshot files are already deleted
     is_there = newest is None or event.meta is None or newest.index < event.meta.index
     if event.complete and event.meta is not None and event.meta.index < commands.applied and is_there:
         for _ in load_snapshot(flow._machine, event.pieces, event.meta):

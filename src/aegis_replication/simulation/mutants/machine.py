@@ -1,4 +1,4 @@
-"""Mistakes with a client's session (thesis §6.3)."""
+"""Mutants of client sessions and deduplication (thesis §6.3)."""
 
 from collections.abc import Iterator
 from typing import Any

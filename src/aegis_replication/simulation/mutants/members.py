@@ -1,4 +1,4 @@
-"""Mistakes when members change, and when a leader hands over (Raft §6; thesis §3.10, §4)."""
+"""Mutants of membership changes and leadership transfer (Raft §6; thesis §3.10, §4)."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -66,7 +66,7 @@ def _append_and_step(append: Any, leader: Leader, configuration: Configuration) 
 
 
 def _count_learners(commit: Any, leader: Leader) -> None:
-    """As if they were voters: their acknowledgements are counted, and a majority is still one of the voters."""
+    """Count the acknowledgements of learners toward the voters' majority."""
     configuration = leader.state.configurations.current
     held = sorted([leader.replication.matches.get(node, 0) for node in configuration.members], reverse=True)
     index = held[len(configuration.voters) // 2]
@@ -82,7 +82,7 @@ def _new_half_commits(
 
 
 def _count_oneself(commit: Any, leader: Leader) -> None:
-    """A leader that is no voter is counted as one of them."""
+    """Count a leader that isn't a voter toward the majority."""
     state = leader.state
     configuration = state.configurations.current
     if configuration.is_voter(state.node) or configuration.is_joint:

@@ -1,4 +1,4 @@
-"""The means to build a mistake into code that has no switch for it: patches from outside, taken off at the end."""
+"""Temporary patches that inject a bug into production code."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 
 class Patch(NamedTuple):
-    """One attribute of a class or module, or one item of a table, and what takes its place, made from the original."""
+    """A replacement for an attribute or a dictionary item. `make` builds it from the original."""
 
     owner: Any
     name: Any
@@ -15,7 +15,7 @@ class Patch(NamedTuple):
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """In force until the end of the block."""
+        """Apply the patch for the duration of the block."""
         is_table = isinstance(self.owner, dict)
         original = self.owner[self.name] if is_table else self.owner.__dict__[self.name]
         self._put(self.make(original))
@@ -32,18 +32,18 @@ class Patch(NamedTuple):
 
 
 class Mutant(NamedTuple):
-    """One known mistake, and what it leaves out, as a clause."""
+    """A known bug and the patches that inject it. `leaves_out` describes it in one clause."""
 
     name: str
     leaves_out: str
     patches: tuple[Patch, ...]
-    shards: int = 0  # for a mistake of sharded clusters: how many shards its runs have, unless told otherwise
+    shards: int = 0  # the default number of shards in its runs, if it needs shards
     transactions: bool = False  # whether its runs need transactions over shards
     crdt: bool = False  # whether its runs need objects
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """All code of this process makes the mistake until the end of the block."""
+        """Inject the bug into the whole process for the duration of the block."""
         with ExitStack() as stack:
             for patch in self.patches:
                 stack.enter_context(patch.applied())
@@ -51,7 +51,7 @@ class Mutant(NamedTuple):
 
 
 def instead(owner: Any, name: Any, replacement: Any) -> Patch:
-    """`replacement` takes the place of a method or function."""
+    """Return a patch that replaces a method or function with `replacement`."""
 
     def make(original: Any) -> Any:
         _check_fits(name, original, replacement)
@@ -61,7 +61,7 @@ def instead(owner: Any, name: Any, replacement: Any) -> Patch:
 
 
 def around(owner: Any, name: Any, wrapper: Callable[..., Any]) -> Patch:
-    """`wrapper(original, ...)` takes the place of a method or function; it may call the original."""
+    """Return a patch that replaces a method or function with a call of `wrapper(original, ...)`."""
 
     def make(original: Any) -> Any:
         _check_fits(name, original, wrapper, original)
@@ -75,7 +75,7 @@ def around(owner: Any, name: Any, wrapper: Callable[..., Any]) -> Patch:
 
 
 def _check_fits(name: Any, original: Any, replacement: Any, *first: Any) -> None:
-    """A mutant that can't be called as what it replaces would be found by its own TypeError, and prove nothing."""
+    """Check that `replacement` accepts the original's arguments. Otherwise a TypeError would pass as a detection."""
     if not callable(original) or not callable(replacement) or isinstance(original, type):
         return
     takes = signature(original).parameters.values()

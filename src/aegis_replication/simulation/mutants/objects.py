@@ -1,4 +1,4 @@
-"""Mistakes in storing, exchanging and serving objects."""
+"""Mutants of storing, exchanging and serving objects."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -65,7 +65,7 @@ def _stamp_anew(load: Any, objects: ObjectService, found: Any, pieces: Any) -> I
 
 
 def _count_as_data(open_objects: Any, engine: ReplicationEngine) -> Any:
-    """Take objects for a sign that the cluster was founded."""
+    """Treat objects as evidence that the cluster was bootstrapped."""
     engine._end_bootstrap()
     return open_objects(engine)
 

@@ -1,4 +1,4 @@
-"""Mistakes when one survivor is made the only voter, and when a backup is taken or restored."""
+"""Mutants of disaster recovery, backup and restore."""
 
 from typing import Any
 

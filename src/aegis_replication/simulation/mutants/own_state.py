@@ -1,4 +1,4 @@
-"""Mistakes with a machine that keeps its state on a disk of its own (etcd's post-mortem of 3.5)."""
+"""Mutants of machines with their own storage (etcd's post-mortem of 3.5)."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Mistakes with leases, with followers' reads, and with answers of a bounded age (thesis §6.4)."""
+"""Mutants of leases, follower reads and bounded-staleness reads (thesis §6.4)."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def _release_all(release_leased: Any, engine: ReplicationEngine, effects: Effect
 
 
 def _count_half(confirm_reads: Any, contact: Contact) -> None:
-    """The incoming voters' answers renew the lease, although the outgoing ones may still elect somebody."""
+    """Renew the lease on any node's reply, without waiting for a quorum."""
     confirm_reads(contact)
     for round_ in contact.rounds.values():
         contact.lease.on_answered(round_)
@@ -56,7 +56,7 @@ def _answer_at_once(leader: Leader, source: NodeId, message: ReadIndex) -> None:
 
 
 def _serve_all_asked(on_reply: Any, follower: Follower, source: NodeId, message: ReadIndexReply) -> None:
-    """Any answer serves everything asked until now, also what was asked after the leader made it."""
+    """Let any reply serve all pending reads, including those requested after the leader sent it."""
     if source == follower.state.leader:
         for number in list(follower.asked):
             on_reply(follower, source, ReadIndexReply(message.term, number, message.index))

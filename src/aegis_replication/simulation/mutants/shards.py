@@ -1,4 +1,4 @@
-"""Mistakes in following the catalog: in opening, steering and freeing the replicas of shards."""
+"""Mutants of opening, reconciling and freeing shard replicas according to the catalog."""
 
 from typing import Any, Final
 

@@ -1,4 +1,4 @@
-"""Mistakes in splitting a shard: with the requests that cross the split, and with the keys that change hands."""
+"""Mutants of shard splits, affecting concurrent requests and the keys that move."""
 
 from typing import Any, Final
 
@@ -43,7 +43,7 @@ def _split_at_revision_zero(split: Any, state: ShardState, command: Split) -> St
 
 
 def _overlook_prepared(split: Any, state: ShardState, command: Split) -> Steps:
-    """Split whatever is prepared."""
+    """Split the shard even if it has prepared transactions."""
     prepared, state.intents.prepared = state.intents.prepared, {}
     result = yield from split(state, command)
     state.intents.prepared = prepared
@@ -51,7 +51,7 @@ def _overlook_prepared(split: Any, state: ShardState, command: Split) -> Steps:
 
 
 def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
-    """Return a mutant whose runs have few shards, so that requests meet splits."""
+    """Return a mutant whose runs have few shards, so that requests often race with splits."""
     return Mutant(name, leaves_out, (patch,), _SHARDS)
 
 

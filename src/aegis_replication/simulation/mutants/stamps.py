@@ -1,4 +1,4 @@
-"""Mistakes with a wall clock that somebody sets."""
+"""Mutants of the handling of wall clock jumps."""
 
 from aegis_replication._core.replica.stamps import StampClock, SteadyWallClock
 from aegis_replication.events import ClockLeapt

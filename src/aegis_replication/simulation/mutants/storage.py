@@ -1,4 +1,4 @@
-"""Mistakes with a log and snapshots on a disk: what is flushed, when, and what is believed."""
+"""Mutants of flushing, recovering and repairing the log and snapshots."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -28,14 +28,14 @@ from aegis_replication.storage.wal import Wal
 
 
 def _write_plainly(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """Everything as if flushed, nothing is."""
+    """Report writes as durable without flushing them."""
     write_gathered(wal, durable=False)
     if durable:
         wal._note_flushed(wal.end)
 
 
 def _flush_again(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """A second flush after a failed one says that all is well: the system takes what it couldn't write for clean."""
+    """Retry a failed flush. The retry falsely succeeds, because the system has marked the lost pages clean."""
     try:
         write_gathered(wal, durable=durable)
     except OSError:
@@ -46,7 +46,7 @@ def _flush_again(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
 
 
 def _take_for_written(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """What found no room is forgotten."""
+    """Discard writes that fail on a full disk, and report them as durable."""
     try:
         write_gathered(wal, durable=durable)
     except DiskFull:

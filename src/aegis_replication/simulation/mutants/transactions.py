@@ -1,4 +1,4 @@
-"""Mistakes in two-phase commit: in a shard's locks, in deciding, and in settling."""
+"""Mutants of two-phase commit: locking, deciding and resolving."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -69,7 +69,7 @@ def _decide_by_session(apply_in_steps: Any, machine: SessionMachine, entry: Entr
 
 
 def _end_with_abort(end: Any, coordinator: Coordinator) -> list[resolution.Step]:
-    """Tell the shards "aborted" instead of asking the anchor."""
+    """Tell the shards "aborted" instead of asking the primary shard."""
     return [
         resolution.tell(*step.item, is_committed=False) if step.kind is Decide else step for step in end(coordinator)
     ]
@@ -91,7 +91,7 @@ def _prepare_again(decode: Any, machine: SessionMachine, entry: Entry) -> Any:
 
 
 def _freeze_keys_alone(machine: Participant) -> Iterator[bytes]:
-    """Return a snapshot without the unsettled transactions."""
+    """Return a snapshot without the unresolved transactions."""
     return KeyValueMachine.freeze(machine)
 
 

@@ -1,4 +1,4 @@
-"""Mistakes with snapshots that are written, sent, received and restored beside other work (Raft §7)."""
+"""Mutants of writing, sending, receiving and restoring snapshots in the background (Raft §7)."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Simulated clients of objects. They change their node at will, and send again what got no answer."""
+"""Simulated clients of objects. They switch nodes at random and retry unanswered requests."""
 
 from collections.abc import Generator
 from itertools import count
@@ -47,7 +47,7 @@ class ObjectClient:
             self._cluster.request(self.node, request, lambda *reply: self.play(script, reply), timeout_ms)
 
     def update(self, id: ObjectId, method: str, *args: Any, path: Path = ()) -> Script:
-        """Change an object. Returns the status, which may be UNKNOWN, and the marks or the refusal."""
+        """Update an object. Returns the status, which may be UNKNOWN, and the version vector or the refusal."""
         if self.node not in self._sessions:
             status, answer = yield Open(id[0])
             if status != wire.OK:
@@ -108,7 +108,7 @@ class BusyClient(ObjectClient):
                 raise InvariantBroken("a read shows what its session and level demand", f"at {self.node}, {wrong}")
 
     def _increment(self) -> Script:
-        """Count one up, and now and then wait for a majority."""
+        """Increment the counter, and sometimes wait for a majority."""
         status, marks = yield from self.update(COUNTER, "increment")
         self._tally.unknown_increments += status == wire.UNKNOWN
         if status == wire.OK:

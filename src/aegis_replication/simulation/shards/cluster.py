@@ -1,4 +1,4 @@
-"""A simulated sharded cluster, and the state at which it must come to rest once its faults are over."""
+"""A simulated sharded cluster, and the state to which it must converge after the faults end."""
 
 from collections.abc import Iterator
 from typing import Any, Final
@@ -40,7 +40,7 @@ def order(request: ManagementRequest) -> Question:
 
 
 class ShardSubject(KeyValueSubject):
-    """The machine of a shard, with room for `more_sessions`, and its model."""
+    """A shard's machine and its model, with the session limit raised by `more_sessions`."""
 
     def __init__(self, ledger: Ledger, more_sessions: int = 0) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class ShardSubject(KeyValueSubject):
 
 
 class ShardedCluster(Cluster):
-    """A Cluster with a catalog and shards. With `zones`, its nodes stand in so many zones in turn."""
+    """A Cluster with a catalog and shards. Its nodes are assigned to `zones` zones round-robin."""
 
     _watch_type, _host_type, _client_type = ShardWatch, ShardedHost, RoutingClient
     _directory_format = FORMAT_SHARDED
@@ -74,7 +74,7 @@ class ShardedCluster(Cluster):
         self.period_ms = self._config.election_timeout_max_ms
 
     def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
-        """Make a node with an empty disk. Only founders are given the settings of the shards."""
+        """Create a node with an empty disk. Only initial voters get the sharding settings."""
         super()._make_host(name, is_founder=is_founder)
         host, site = self.hosts[name], Site(zone=f"zone {len(self.hosts) % self._zones}")
         host.options = ShardOptions(self.sharding if is_founder else None, site)

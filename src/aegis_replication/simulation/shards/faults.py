@@ -49,7 +49,7 @@ COUNTED: Final = (
 
 
 class ShardFaults:
-    """Strikes every few periods, with a choice of the kinds in `_STRIKES` that is drawn for each run."""
+    """Injects a fault every few periods, from a subset of the kinds that is drawn for each run."""
 
     __slots__ = (
         "_agenda",
@@ -69,21 +69,21 @@ class ShardFaults:
         self._agenda = Agenda(cluster.clock)
         self._operators: list[Operator] = []
         self._kinds = [ShardFaults.move_and_back, *random.sample(_STRIKES, random.randint(2, 6))]
-        # At which part of the steps of each kind their node crashes.
+        # The probability that a node crashes at each kind of step.
         self._crashes = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASHES}
         self._away: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
         self.split_keys: list[bytes] = []  # the keys that clients use
 
     def begin(self) -> None:
-        """Strike from now on."""
+        """Start injecting faults."""
         self._cluster.watch.on_step = self._on_step
         self._within(1.0, self._strike)
         if self._random.random() < 0.7:
             self._within(6.0, self._split)
 
     def dismiss(self) -> None:
-        """Strike no more, start the nodes that are away, and give up the requests that the cluster doesn't need."""
+        """Stop injecting faults, start the nodes that are away, and cancel optional requests."""
         self._agenda.is_over = True
         for operator in self._operators:
             operator.forget_what_may()
@@ -100,12 +100,12 @@ class ShardFaults:
             self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
 
     def _strike(self) -> None:
-        """Let a fault happen now, and the next one within a few periods."""
+        """Inject a fault now, and schedule the next within a few periods."""
         self._strike_once()
         self._within(4.0, self._strike)
 
     def _strike_once(self) -> None:
-        """Let a fault happen if the cluster has shards already."""
+        """Inject a fault if the cluster already has shards."""
         if self._cluster.catalog.revision and self._nodes():
             strike = self._random.choice(self._kinds)
             self._cluster.trace.note("nemesis", strike.__name__)
@@ -155,7 +155,7 @@ class ShardFaults:
         self._set_state("node_decommissioned", SetNodeState(node, "leaving"))
 
     def _set_state(self, kind: str, request: SetNodeState) -> None:
-        """Ask for a node's state, and half of the time call that off soon."""
+        """Request a change of a node's state, and in half of the cases revert it soon."""
         self._ask(kind, order(request))
         if self._random.random() < 0.5:
             self._within(4.0, self._ask, "node_called_back", order(SetNodeState(request.node, "up")))
@@ -168,11 +168,11 @@ class ShardFaults:
         self.decommission()
 
     def rebalance(self) -> None:
-        """Ask for balance, also where the cluster doesn't seek it by itself."""
+        """Request a rebalance, even if automatic balancing is off."""
         self._ask("rebalance_ordered", order(Rebalance()))
 
     def _split(self) -> None:
-        """Split the shard of a key, there or in the middle, and again later. Often another fault strikes meanwhile."""
+        """Split a key's shard at the key or in the middle, often with another fault, and schedule the next split."""
         random = self._random
         key = random.choice(self.split_keys)
         shard = self._cluster.shards.shard_for_key(key)

@@ -81,7 +81,7 @@ class ShardedHost(Host):
 
     @property
     def introduction(self) -> PeerInfo:
-        """What the node says of itself in a handshake."""
+        """The peer info that the node sends in a handshake."""
         if self.is_up:
             return self.told_introduction
         sharding = self.options.founding.describe() if self.options.founding else ""

@@ -52,7 +52,7 @@ class Teller(RoutingClient):
         )
         self._cluster, self._ledger = cluster, ledger
         self._ranges = ranges = cluster.ranges  # the map by which the present piece of work is done
-        ids = [shard.id for shard in ranges][:4]  # few, so that tellers meet
+        ids = [shard.id for shard in ranges][:4]  # few, so that tellers contend
         numbers = range(3 if len(ids) > 1 else 9)
         self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
         self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
@@ -170,7 +170,7 @@ class Teller(RoutingClient):
             session.next_sequence = reserved + 1
 
     def _flood_sessions(self, shard: GroupId) -> None:
-        """Open sessions that stay unused. A shard with little room forgets this teller's session for them."""
+        """Open unused sessions, so that a shard with a low session limit evicts this teller's session."""
         self._cluster.faults["sessions_flooded"] += 1
         own = dict(self.sessions)
         for _ in range(6):
@@ -178,7 +178,7 @@ class Teller(RoutingClient):
         self.sessions = own
 
     def _settle(self, steps: list[resolution.Step]) -> None:
-        """Send settling steps, without waiting for them."""
+        """Send resolution steps without waiting for their results."""
         for shard, command in resolution.commands_for(steps):
             self._post(shard, command)
 
@@ -228,7 +228,7 @@ class Teller(RoutingClient):
             self._give_up(self.pending[number])
 
     def _finish(self, waiting: Pending, result: Any) -> None:
-        """Hand a result to the script, or go on settling."""
+        """Pass a result to the script, or continue resolving a transaction."""
         shard, body = waiting.asked.group, waiting.asked.body
         if body is None:
             super()._finish(waiting, result)
