@@ -1,7 +1,6 @@
 """The distributed layer of a database: Raft, durable logs, placement, transactions, CRDTs.
 
-The public list. Each name is loaded at its first use, so that importing the package costs next to nothing;
-`__init__.pyi` tells type checkers the same.
+Public names are imported lazily, which keeps importing the package fast. `__init__.pyi` lists them for type checkers.
 """
 
 from importlib import import_module

@@ -1,6 +1,6 @@
 """The errors of this package. Each message says what happened, where, and what to do now.
 
-All are `AegisError`s. After a `Retryable` one the same call may be made again, since it had no effect.
+All derive from `AegisError`. A `Retryable` error means that the call had no effect and can be retried.
 """
 
 import errno
@@ -21,7 +21,7 @@ def readable(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-_CURES: Final = {
+_REMEDIES: Final = {
     errno.ENOSPC: "make room on that disk",
     getattr(errno, "EDQUOT", errno.ENOSPC): "make room, or have the quota raised",
     errno.EROFS: "mount its file system for writing, or name another place",
@@ -29,8 +29,8 @@ _CURES: Final = {
 
 
 def cure_of(error: OSError) -> str:
-    """Return what to do after `error`, with which the system refused a file."""
-    return _CURES.get(error.errno or 0, "check the path and its rights")
+    """Return advice for the operator about the file system error `error`."""
+    return _REMEDIES.get(error.errno or 0, "check the path and its rights")
 
 
 class AegisError(Exception):
@@ -40,7 +40,7 @@ class AegisError(Exception):
         return readable(super().__str__())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let a process pool send the error: rebuild it from `args`, without calling `__init__`, which takes others."""
+        """Support process pools: rebuild the error from `args`, bypassing `__init__`, whose signature differs."""
         return _rebuild, (type(self), self.args, self.__dict__)
 
 
@@ -55,11 +55,11 @@ def _rebuild(kind: type[AegisError], args: tuple[Any, ...], facts: dict[str, Any
 
 
 class InvalidArgument(AegisError, ValueError):
-    """An argument has the wrong type or is out of range. The message names it and gives a good value."""
+    """An argument has the wrong type or is out of range. The message names it and suggests a valid value."""
 
 
 class ConfigError(AegisError, ValueError):
-    """A setting is missing, unknown or out of range. The message names the setting, its value and a good one."""
+    """A setting is missing, unknown or out of range. The message names it and suggests a valid value."""
 
 
 class LimitExceeded(InvalidArgument):
@@ -75,7 +75,7 @@ class InvalidCommand(InvalidArgument):
 
 
 class LevelNotSupported(InvalidArgument):
-    """This call can't have this consistency level. The message says which levels it can have."""
+    """The call doesn't support this consistency level. The message lists the supported levels."""
 
 
 class WrongObjectType(InvalidArgument):
@@ -91,7 +91,7 @@ class TransactionEnded(InvalidArgument):
 
 
 class CommandFailed(AegisError):
-    """A command or query of your own StateMachine class raised. The state is as it was before.
+    """A command or query of your StateMachine class raised an exception. The state is unchanged.
 
     `kind` is the name of the exception's type, `message` its text.
     """
@@ -102,18 +102,18 @@ class CommandFailed(AegisError):
 
 
 class NotAnInteger(AegisError):
-    """An increment met a value that isn't a decimal integer, or a sum that doesn't fit 64 bits. Nothing was changed."""
+    """The incremented value isn't a decimal integer, or the sum overflows 64 bits. Nothing was changed."""
 
 
 # --- the same call may be made again --------------------------------------------------------------------------------
 
 
 class Retryable(AegisError):
-    """The base of errors after which the same call may be made again: it had no effect."""
+    """The base of errors that guarantee that the call had no effect, so it is safe to retry."""
 
 
 class NotLeader(Retryable):
-    """The node that was asked doesn't lead. `leader` is the node that does, and `address` where to ask it, if known."""
+    """The node is not the leader. `leader` and `address` identify the current leader, if known."""
 
     def __init__(self, group: int, leader: str | None = None, address: str | None = None) -> None:
         where = (
@@ -126,7 +126,7 @@ class NotLeader(Retryable):
 
 
 class Conflict(Retryable):
-    """A transaction can't commit, since somebody else has changed `key` after the transaction had read it.
+    """A transaction can't commit because another writer changed `key` after the transaction read it.
 
     Nothing was written. Run the whole transaction again; `transact` does that.
     """
@@ -137,19 +137,19 @@ class Conflict(Retryable):
 
 
 class Overloaded(Retryable):
-    """Too many calls wait already, here or at the leader. The call had no effect: send fewer at a time."""
+    """Backpressure: the client or leader has too many pending calls. The call had no effect; reduce concurrency."""
 
 
 class DiskFull(Retryable):
-    """The disk of a node is full. Nothing was written. Reads go on, and writes do as soon as there is room."""
+    """A node's disk is full, and nothing was written. Reads continue, and writes resume when space is freed."""
 
 
 class ChangePending(Retryable):
-    """The leader can't change members yet: another change goes on, or its term has just begun. Try again soon."""
+    """Another membership change is in progress, or the leader's term has just begun. Retry shortly."""
 
 
 class Unavailable(Retryable):
-    """No node could be reached, or none leads, until the call timed out. The call had no effect."""
+    """No node was reachable, or there was no leader, until the call timed out. The call had no effect."""
 
 
 class NodeBehind(Unavailable):
@@ -160,11 +160,11 @@ class NodeBehind(Unavailable):
 
 
 class ChangeRefused(AegisError):
-    """A change of members or of the leader can't be made as asked, and wasn't. The message says what to do."""
+    """A membership change or leadership transfer was rejected and had no effect. The message says what to do."""
 
 
 class WouldLoseQuorum(ChangeRefused):
-    """After this change no majority of the voters would answer, so nothing could be written any more."""
+    """The change would leave no reachable majority of voters, so the cluster could not accept writes."""
 
 
 class LearnerLags(ChangeRefused):
@@ -172,18 +172,18 @@ class LearnerLags(ChangeRefused):
 
 
 class UnknownMember(ChangeRefused):
-    """The node isn't a member, or not a voter or learner as this change needs it."""
+    """The node isn't a member, or doesn't have the role (voter or learner) that the change requires."""
 
 
 class MemberExists(ChangeRefused):
-    """The node is a member already, in another role than asked for, or with another data directory."""
+    """The node is already a member, with a different role or data directory."""
 
 
 # --- calls without an answer ----------------------------------------------------------------------------------------
 
 
 class Settled(NamedTuple):
-    """What became of a write whose outcome was unknown. It is true if the write was applied."""
+    """The resolved outcome of a write that raised OutcomeUnknown. It is truthy if the write was applied."""
 
     is_applied: bool  # False: it has changed nothing, and never will
     result: Any = None  # what its call would have returned, also of a failed comparison; None if it wasn't carried out
@@ -193,7 +193,7 @@ class Settled(NamedTuple):
 
 
 class OutcomeUnknown(AegisError):
-    """No answer to a write came in time. It may have been applied, or may still be: `settle` it before a repeat."""
+    """A write got no reply in time. It may have been applied, or may still be: call `settle` before retrying."""
 
     def __init__(self, what: str, why: str, settler: Callable[[float | None], Any] | None = None) -> None:
         super().__init__(f"the outcome of {what} is unknown ({why}): read the state before you send it again")
@@ -201,28 +201,28 @@ class OutcomeUnknown(AegisError):
         self.settler = settler  # does the work of `settle`; None: nobody can find out
 
     def settle(self, *, timeout: float | None = None) -> Any:
-        """Find out for good whether a write of keys, a batch or a transaction was applied, and return a Settled.
+        """Determine the final outcome of a key-value write, batch or transaction, and return it as a Settled.
 
             if not await error.settle():  # without `await` if the error is from the blocking API
                 await db.increment("visits")
 
-        The client that raised this error must still be open. Raises OutcomeUnknown if the cluster doesn't tell within
-        `timeout` seconds, or can't: it has forgotten the session, or the call was of another kind.
+        The client that raised this error must still be open. Raises OutcomeUnknown if the cluster doesn't reply within
+        `timeout` seconds, if the session has expired, or if the call was of another kind.
         """
         if self.settler is None:
             raise OutcomeUnknown(self.what, f"{self.why}; it can't be settled")
         return self.settler(timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let a process pool send the error, without its tie to a client."""
+        """Support process pools: omit the reference to the client."""
         return _rebuild, (type(self), self.args, {**self.__dict__, "settler": None})
 
 
 class NotEverywhere(AegisError):
-    """A call with consistency="all" ended before every voter had shown the same. `missing` names the others.
+    """A call with consistency="all" ended before every voter had caught up. `missing` names the lagging voters.
 
-    A write was done by a majority, and reaches the others by itself. A read returned nothing: ask again with the level
-    "quorum".
+    A write is committed on a majority and still replicates to the others. A read returned nothing: retry it with the
+    level "quorum".
     """
 
     def __init__(self, what: str, missing: tuple[str, ...], why: str, *, is_read: bool = False) -> None:
@@ -236,23 +236,23 @@ class NotEverywhere(AegisError):
 
 
 class NotEnoughNodes(NotEverywhere):
-    """A call of an object reached fewer members in time than its level asks for. `missing` names the others.
+    """A CRDT call reached too few members in time for its consistency level. `missing` names the others.
 
-    A change is on the disk of one node at least, and reaches the others by itself. A read returned nothing.
+    An update is durable on at least one node and still replicates to the others. A read returned nothing.
     """
 
     def __init__(self, what: str, level: str, missing: tuple[str, ...], why: str, *, is_read: bool) -> None:
         super().__init__(what, missing, why)
-        cure = "read with the level 'one' instead" if is_read else "the change stands, and reaches them by itself"
-        self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {cure}",)
+        remedy = "read with the level 'one' instead" if is_read else "the change stands, and reaches them by itself"
+        self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {remedy}",)
 
 
 class DeadlineExceeded(AegisError, TimeoutError):
-    """No answer to a read came in time, or a transaction timed out before its commit. It is a TimeoutError, too."""
+    """A read timed out, or a transaction timed out before its commit. This error is also a TimeoutError."""
 
 
 class SessionExpired(AegisError):
-    """The cluster has forgotten this client's session; writes that were on their way have an unknown outcome."""
+    """The client's session has expired. Writes that were in flight have an unknown outcome."""
 
 
 # --- nodes and their disks ------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class StorageError(AegisError):
 
 
 class CorruptRecord(StorageError):
-    """A file is damaged: its bytes aren't those that were written, and this is no unfinished last write.
+    """A file is corrupt, and the cause is not a torn final write.
 
     Nothing was changed. `path` and `offset` say where the damage begins.
     """
@@ -283,7 +283,7 @@ class DirectoryInUse(StorageError):
 
 
 class WrongIdentity(StorageError):
-    """The data directory belongs to another node or cluster, or was begun with other peers. The message names both."""
+    """The data directory belongs to another node or cluster, or was bootstrapped with other peers."""
 
 
 class IncompatibleVersion(AegisError):
@@ -291,14 +291,15 @@ class IncompatibleVersion(AegisError):
 
 
 class NodeFailed(AegisError):
-    """The node inside this program has stopped by itself, and its Database or RaftNode can't be used any more.
+    """The embedded node has stopped after a failure, and its Database or RaftNode is no longer usable.
 
-    The message and `__cause__` say why. Everything acknowledged is on its disk: mend the cause, then open it again.
+    The message and `__cause__` give the reason. All acknowledged writes are on disk: fix the cause, then reopen the
+    node.
     """
 
 
 class DiskFailed(StorageError):
-    """The disk failed: it refused a write or a flush although it has room, or can't give back what it has flushed.
+    """A write or flush failed although the disk has free space, or flushed data can't be read back.
 
     The node stops, and acknowledges nothing more.
     """
@@ -312,11 +313,11 @@ class ProtocolError(AegisError):
 
 
 class Refused(AegisError):
-    """The other side refused the connection and said why, such as another cluster's name, or a port for nodes only."""
+    """The remote side refused the connection, for example because of a wrong cluster name or a peer-only port."""
 
 
 class Unauthenticated(Refused):
-    """The cluster has users, and this client has shown neither a valid token nor a user's certificate."""
+    """The cluster requires authentication, and the client presented no valid token or user certificate."""
 
 
 class PermissionDenied(AegisError):
@@ -327,7 +328,7 @@ class PermissionDenied(AegisError):
 
 
 class InvariantBroken(AegisError, AssertionError):
-    """A simulated run broke a promise of this package. The message has the seed that repeats the run."""
+    """A simulation violated an invariant. The message includes the seed that reproduces the run."""
 
     def __init__(self, invariant: str, detail: str, **facts: Any) -> None:
         super().__init__(f"{invariant}: {detail}")
@@ -366,11 +367,11 @@ class InvalidCount(PlacementError):
 
 
 class InvalidKey(PlacementError):
-    """A key has a type that isn't supported. Give str or bytes; where it is said, an unsigned 64-bit int."""
+    """A key has an unsupported type. Use str or bytes or, where documented, an unsigned 64-bit int."""
 
 
 class NotSupported(PlacementError):
-    """This algorithm can't do what was asked. The message names one that can."""
+    """The algorithm doesn't support the operation. The message names one that does."""
 
 
 class SpreadNotMet(PlacementError):
@@ -424,7 +425,7 @@ class MissingColumn(PartitionError):
 
 
 class ClockSkewError(AegisError):
-    """A timestamp from elsewhere is further ahead of this clock than allowed. The clock was not changed."""
+    """A remote timestamp is too far ahead of the local clock. The clock was not changed."""
 
     def __init__(self, source: str, ahead_ms: int, max_offset_ms: int) -> None:
         super().__init__(
@@ -435,7 +436,7 @@ class ClockSkewError(AegisError):
 
 
 class UndecodableBytes(InvalidArgument):
-    """The bytes or the JSON text weren't written by this type, or are cut off or damaged."""
+    """The bytes or JSON text weren't encoded by this type, or are truncated or corrupt."""
 
 
 class UnencodableValue(InvalidArgument):
@@ -465,19 +466,19 @@ class ActorReused(AegisError):
 
 
 class ContextNotSeen(Retryable):
-    """The change was read from a newer state than this replica has. Merge first, or change it where it was read."""
+    """The update's causal context is ahead of this replica. Merge first, or update the replica that was read."""
 
 
 class ContextTooOld(Retryable):
-    """The state from which the change was read has been cleaned up since. Read again, then repeat the change."""
+    """The update's causal context has been garbage-collected. Read again, then retry the update."""
 
 
 class BehindStableCut(AegisError):
-    """A replica lacks writes that all replicas were taken to know. Start it anew from a full copy of another one."""
+    """A replica lacks writes that the stable cut includes. Reinitialize it from a full copy of another replica."""
 
 
 class InsufficientRights(Retryable):
-    """A replica of a bounded counter may not change it by so much. Have another replica transfer some of its rights."""
+    """The change exceeds the rights of this bounded counter replica. Transfer rights from another replica."""
 
     def __init__(self, actor: str, wanted: int, available: int) -> None:
         super().__init__(

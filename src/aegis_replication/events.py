@@ -1,4 +1,4 @@
-"""What `events()` of a Database, a RaftNode or a Node tells a program about the node inside it."""
+"""The events that `events()` of a Database, RaftNode or Node yields about the local node."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 
 
 class NodeEvent(msgspec.Struct, frozen=True, gc=False, tag=True):
-    """The base of all events: something changed on a node, as this node sees it. Others may know more by then."""
+    """The base of all events. An event reflects the local node's view, which may be stale."""
 
 
 class LeadershipGained(NodeEvent, frozen=True, gc=False):
@@ -17,7 +17,7 @@ class LeadershipGained(NodeEvent, frozen=True, gc=False):
 
 
 class LeadershipLost(NodeEvent, frozen=True, gc=False):
-    """This node doesn't lead any more. Another one may have led for a while already."""
+    """This node is no longer the leader. Its successor may have been elected some time ago."""
 
     group: GroupId
     term: Term  # in which it led
@@ -25,7 +25,7 @@ class LeadershipLost(NodeEvent, frozen=True, gc=False):
 
 
 class LeaderChanged(NodeEvent, frozen=True, gc=False):
-    """This node follows another leader, leads itself, or knows no leader for now."""
+    """The leader known to this node has changed: to another node, to itself, or to none."""
 
     group: GroupId
     term: Term
@@ -33,10 +33,10 @@ class LeaderChanged(NodeEvent, frozen=True, gc=False):
 
 
 class MembersChanged(NodeEvent, frozen=True, gc=False):
-    """Other nodes are the members from now on.
+    """The group's membership has changed.
 
-    A change is in force as soon as it is in this node's log, committed or not (thesis §4.1). If it is taken back before
-    it was committed, another event names the former members.
+    A change takes effect as soon as it is in this node's log, committed or not (thesis §4.1). If the uncommitted entry
+    is truncated, another event reports the previous members.
     """
 
     group: GroupId
@@ -66,10 +66,10 @@ class SnapshotInstalled(NodeEvent, frozen=True, gc=False):
 
 
 class StatesDiffer(NodeEvent, frozen=True, gc=False):
-    """The replicas `nodes` hold another state than most others; or all of them differ, if no majority agrees.
+    """The replicas `nodes` have diverged from the majority. If no majority agrees, all replicas are listed.
 
-    All have carried out the same commands. So a command depends on more than the state and its arguments, or a disk or
-    memory has changed data. `aegis status` says what to do.
+    All replicas applied the same commands, so either a command is nondeterministic or data was corrupted on disk or in
+    memory. `aegis status` says what to do.
     """
 
     group: GroupId
@@ -84,20 +84,20 @@ class StatesAgree(NodeEvent, frozen=True, gc=False):
 
 
 class DiskFilled(NodeEvent, frozen=True, gc=False):
-    """This node's disk is full. It refuses writes of clients; reads and elections go on."""
+    """This node's disk is full. It rejects client writes; reads and elections continue."""
 
     why: str
 
 
 class DiskHasRoom(NodeEvent, frozen=True, gc=False):
-    """This node's disk has room again, and writes go on."""
+    """This node's disk has free space again, and writes resume."""
 
 
 class ClockLeapt(NodeEvent, frozen=True, gc=False):
-    """Somebody set this machine's clock by more than a second.
+    """This machine's wall clock jumped by more than a second.
 
-    The time that commands see, `clock_ms`, goes on without the leap. If the clock stays so for a minute, `clock_ms`
-    follows it, and a second event says so.
+    The time that commands see, `clock_ms`, ignores the jump at first. If the offset persists for a minute, `clock_ms`
+    adopts it, and a second event reports that.
     """
 
     leap_ms: int  # negative: the clock was set back
@@ -105,12 +105,12 @@ class ClockLeapt(NodeEvent, frozen=True, gc=False):
 
 
 class Drained(NodeEvent, frozen=True, gc=False):
-    """This node was asked to hand over its leadership, as before it is stopped."""
+    """This node was asked to transfer its leadership, for example before a shutdown."""
 
     is_done: bool  # whether another node leads now, or it didn't lead
 
 
 class EventsMissed(NodeEvent, frozen=True, gc=False):
-    """The reader of the events was too slow: `count` events were dropped, which came before the next one."""
+    """The consumer was too slow, and `count` events were dropped at this point of the stream."""
 
     count: int

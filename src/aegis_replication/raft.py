@@ -1,4 +1,4 @@
-"""RaftNode, a node for programs that talk to Raft themselves. The algorithm is in `_core.consensus.raft`."""
+"""RaftNode, for programs that use Raft directly. The algorithm is in `_core.consensus.raft`."""
 
 import asyncio
 import os
@@ -90,8 +90,8 @@ class RaftNode:
     `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP, or with
     `transport="grpc"` over gRPC. Without `state_machine` the node replicates keys and values.
 
-    A node may be started again after a stop, on the same storage.
-    When it ends by itself, such as for a failed disk, calls raise NodeFailed at once, and so does `async with`.
+    A stopped node can be restarted on the same storage. If the node fails, for example after a disk error, calls raise
+    NodeFailed immediately, and so does `async with`.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class RaftNode:
     # --- life ---
 
     async def start(self) -> None:
-        """Recover from the storage and take part. Raises StorageError or ConfigError; then nothing runs."""
+        """Recover from storage and start the node. After a StorageError or ConfigError, nothing is left running."""
         self._member.on_failed = lambda error: self._changed.set()
         node = await self._member.start()
         node.observe(lambda change: self._changed.set())
@@ -137,7 +137,7 @@ class RaftNode:
         self._connection = await port.connect(CLIENT_HELLO, on_replies=self._on_replies, on_lost=self._on_lost)
 
     async def stop(self) -> None:
-        """Stop taking part; everything acknowledged is on its disk. Calls that still wait get OutcomeUnknown."""
+        """Stop the node. All acknowledged writes are on disk, and pending proposals raise OutcomeUnknown."""
         try:
             await self._member.stop()
         finally:
@@ -163,7 +163,7 @@ class RaftNode:
 
     @property
     def node(self) -> Node:
-        """The node itself."""
+        """The underlying Node."""
         return self._member.node
 
     @property
@@ -173,7 +173,7 @@ class RaftNode:
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader that this node follows or is; None while it knows none."""
+        """The id of the leader known to this node, or None."""
         return self.node.leader if self._member.is_running else None
 
     @property
@@ -184,7 +184,7 @@ class RaftNode:
     async def wait_leader(self, *, timeout: float = TIMEOUT_SECONDS) -> NodeId:
         """Wait until this node knows a leader.
 
-        Raises Unavailable after `timeout` seconds or when the node is stopped, NodeFailed when it has ended by itself.
+        Raises Unavailable after `timeout` seconds or if the node is stopped, and NodeFailed if it has failed.
         """
         try:
             async with asyncio.timeout(seconds_of(timeout)):
@@ -205,7 +205,7 @@ class RaftNode:
         return self._member.failure or Unavailable(f"node {self.id} isn't running: await start() first")
 
     def events(self, *, buffer: int = BUFFER) -> EventStream:
-        """Return what changes on this node from now on: values of aegis_replication.events, with `async for`.
+        """Return an async iterator over this node's future events, defined in aegis_replication.events.
 
         Beyond `buffer` events the oldest are dropped, and EventsMissed says how many. Raises ConfigError before the
         first start.
@@ -217,10 +217,10 @@ class RaftNode:
     async def propose(self, command: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
         """Replicate a command, and return its result once a majority has it on disk and this node has applied it.
 
-        `command` is a @command method with its arguments, such as `propose(Inventory.reserve, "sku", 3)`; or a value
-        that the machine takes, such as state_machine.commands.Put (or state_machine.compat.Command). Raises NotLeader,
-        naming the leader, on every other node; CommandFailed when the machine raised; OutcomeUnknown when leadership or
-        time was lost meanwhile. It is proposed once: nothing is retried here.
+        `command` is a @command method followed by its arguments, as in `propose(Inventory.reserve, "sku", 3)`, or a
+        command value such as state_machine.commands.Put (or state_machine.compat.Command). Raises NotLeader if this
+        node isn't the leader, CommandFailed if the state machine raised, and OutcomeUnknown after a timeout or a loss
+        of leadership. The proposal is never retried.
         """
         if isinstance(command, compat.Command):
             return await self._propose_compat(command, timeout)
@@ -232,7 +232,7 @@ class RaftNode:
         return decode(await self._call(wire.COMMAND, body, describe(asked), seconds_of(timeout)))
 
     async def read(self, query: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
-        """Ask the machine on this node, which must lead; linearizable: every write acknowledged before is seen.
+        """Run a linearizable query on this node, which must be the leader, and return its result.
 
         `query` is a @query method with its arguments, or a value such as state_machine.commands.Get.
         """
@@ -240,7 +240,7 @@ class RaftNode:
         return decode(await self._call(wire.QUERY, encode_query(asked), describe(asked), seconds_of(timeout)))
 
     async def _propose_compat(self, command: compat.Command, timeout: float) -> compat.CommandResult:
-        """Propose a `compat.Command`: a refusal of the machine is its result, one of the cluster raises."""
+        """Propose a `compat.Command`. State machine errors become the result; cluster errors are raised."""
         ask = self.propose if command.is_write else self.read
         try:
             return compat.CommandResult.of(command, await ask(command.native(), timeout=timeout))

@@ -27,14 +27,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def check_durable_machine(make: Any, commands: Any) -> None:
-    """Check that your DurableCommandMachine keeps its contract. The AssertionError says what it doesn't keep.
+    """Check a DurableCommandMachine against its contract. Raises an AssertionError that names the violation.
 
         def test_accounts_keep_the_contract(tmp_path):
             check_durable_machine(lambda name: Accounts(tmp_path / f"{name}.db"), commands)
 
-    * `make(name)` returns a new machine, not opened yet, on the storage of this name. It is called several times with
-      the same name, and has to find what the machine before it left there.
-    * `commands`: 24 or more commands. Each changes the state, and would change it once more if it came twice.
+    * `make(name)` returns a new, unopened machine on the storage `name`. It is called several times with the same name,
+      and each machine must see the data of its predecessor.
+    * `commands`: 24 or more commands. Each must change the state, and none may be idempotent.
     """
     from aegis_replication.state_machine.conformance import check_durable_machine as check
 

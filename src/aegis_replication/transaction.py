@@ -1,6 +1,6 @@
-"""Transactions through a coordinator and operations on shards, for programs written for such names.
+"""A transaction API with an explicit coordinator and per-shard operations.
 
-`db.transaction()` and `db.transact()` do the same in fewer words: see docs/transactions.md.
+`db.transaction()` and `db.transact()` are the more concise equivalents: see docs/transactions.md.
 """
 
 from typing import Any, Final, TypeAlias
@@ -95,11 +95,11 @@ class DistributedTransaction:
 
     @property
     def state(self) -> TransactionState:
-        """How far the transaction is."""
+        """The current state of the transaction."""
         return self._tx.state
 
     async def execute_on_shard(self, shard: int, operation: TransactionOperation) -> Any:
-        """Do `operation` on a key of `shard` and return its result. Writes are carried out at the commit.
+        """Run `operation` on a key of `shard` and return its result. Writes are buffered until the commit.
 
         `Client.shard_of` tells a key's shard; a cluster without sharding has one, number 1. Raises InvalidArgument if
         the key is in another shard. One transaction may use any number of shards.
@@ -159,9 +159,9 @@ class TransactionCoordinator:
         return DistributedTransaction(self._db, self._db.transaction(timeout=self._timeout))
 
     async def commit(self, tx: DistributedTransaction) -> None:
-        """Carry out all writes of `tx`. If a key that it read has changed since, raise Conflict and write nothing."""
+        """Apply all writes of `tx`. If a key that it read has changed, raise Conflict and write nothing."""
         await tx.commit()
 
     async def rollback(self, tx: DistributedTransaction) -> None:
-        """End `tx` without any of its writes."""
+        """Abort `tx` and discard its writes."""
         await tx.rollback()

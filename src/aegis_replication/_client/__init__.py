@@ -1,1 +1,1 @@
-"""The client of a cluster: finds its leader, retries safely, and says so when it cannot know."""
+"""The cluster client: leader discovery, safe retries, and reporting of unknown outcomes."""

@@ -67,7 +67,7 @@ def seconds_of(timeout: float) -> float:
 
 
 def seconds_until(deadline: float) -> float:
-    """Return the timeout of a request that must end at `deadline`. A late one ends at once, and says why."""
+    """Return the seconds until `deadline`, at least 1 ms so that a late request fails with its usual error."""
     return max(deadline - asyncio.get_running_loop().time(), 0.001)
 
 

@@ -1,4 +1,4 @@
-"""Batches: several writes that happen together or not at all."""
+"""Atomic write batches."""
 
 from collections.abc import Awaitable, Callable
 from typing import Self
@@ -19,13 +19,13 @@ from aegis_replication.state_machine.commands import (
 
 
 class WriteBatch:
-    """Writes that happen together, in the order in which they were added, or not at all. `db.batch()` makes one.
+    """A sequence of writes that is applied atomically and in order. Create one with `db.batch()`.
 
         batch = db.batch().require("a", expect_version=3).put("a", "1").delete("b")
         done = await batch.commit()
 
-    Each method but `commit` returns the batch itself and sends nothing. A batch may be committed more than once; each
-    time it does all of it again.
+    Every method except `commit` returns the batch and sends nothing. A batch may be committed more than once; each
+    commit applies all of its writes again.
     """
 
     __slots__ = ("_conditions", "_operations", "_write")
@@ -82,10 +82,10 @@ class WriteBatch:
         return self
 
     async def commit(self, *, consistency: str | None = None, timeout: float | None = None) -> BatchResult:
-        """Carry out the batch if all its conditions hold.
+        """Apply the batch atomically if all its conditions hold.
 
-        The result is true if all was done; `results` then has the new version for a put, the former version for a
-        delete, the sum for an increment, and the number of removed keys for a prefix. It is false, and nothing was
-        done, if a condition doesn't hold; `failed` is its position, from 0.
+        If the batch was applied, the result is truthy, and `results` has the new version for a put, the previous
+        version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
+        fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
         return await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)

@@ -1,4 +1,4 @@
-"""See and change the nodes and shards of a running cluster from a program: `Cluster`."""
+"""`Cluster`, the API for inspecting and managing the nodes and shards of a running cluster."""
 
 from aegis_replication._core.protocol.management import (
     Describe,

@@ -1,4 +1,4 @@
-"""`Cluster`: the health of the members, their changes as they happen, and the calls that change them."""
+"""`Cluster`: member health, change notifications and membership changes."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -28,8 +28,8 @@ from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument,
 class Cluster(ClusterShards):
     """The nodes and shards of the cluster that `db` is connected to.
 
-    `db` is what `connect()` or `open()` gave. Calls that change members raise what those of the client raise, and can
-    be repeated: what is so already stays as it is. In a sharded cluster, roles and the leader are the catalog's.
+    `db` is the result of `connect()` or `open()`. Membership changes are safe to retry and raise the same errors as the
+    client's methods. In a sharded cluster, roles and the leader refer to the catalog group.
     """
 
     __slots__ = ("config",)
@@ -66,7 +66,7 @@ class Cluster(ClusterShards):
         raise UnknownMember(f"{name} is no member: there are {', '.join(node.id for node in nodes) or 'none known'}")
 
     async def stats(self) -> ClusterStats:
-        """Return the cluster in figures."""
+        """Return summary statistics of the cluster."""
         nodes, overview = await asyncio.gather(self._nodes(), self._overview())
         under_replicated = 0 if overview is None else len(overview.under_replicated)
         have_majorities = overview is None or all(
@@ -87,14 +87,14 @@ class Cluster(ClusterShards):
         )
 
     async def state(self) -> ClusterState:
-        """Return the condition of the cluster."""
+        """Return the overall health of the cluster."""
         return (await self.stats()).state
 
     async def changes(self) -> AsyncIterator[ClusterChange | ShardChange]:
-        """Yield each change from now on: a member is added, removed, leads, or has another role, status or state.
+        """Yield future changes of the membership, the leader, and each member's role, status or state.
 
-        A sharded cluster also yields a ShardChange when a shard moves, has too few copies, or has enough again. The
-        nodes are asked once every `heartbeat_interval`; what came and went between two looks isn't seen.
+        A sharded cluster also yields a ShardChange when a shard moves, becomes under-replicated, or recovers. The nodes
+        are polled every `heartbeat_interval`, so a change that is reverted between two polls is missed.
         """
         nodes, overview = await asyncio.gather(self._nodes(), self._overview())
         known = {node.id: node for node in _with_states(nodes, overview)}
@@ -106,7 +106,7 @@ class Cluster(ClusterShards):
                 continue  # nobody answers: that says nothing of who the members are
             for name in sorted(known.keys() | found.keys()):
                 before, after = known.get(name), found.get(name)
-                if _essence(before) != _essence(after):
+                if _watched_fields(before) != _watched_fields(after):
                     yield ClusterChange(before, after)
             if overview is not None and newer is not None:
                 for change in shard_changes(overview, newer):
@@ -122,7 +122,7 @@ class Cluster(ClusterShards):
             return None
 
     async def _reports(self) -> dict[NodeId, dict[str, Any]]:
-        """Return what each answering node says of itself."""
+        """Return the status report of each reachable node."""
         statuses = await self.client.status(timeout=self.config.request_timeout)
         return {status.node: status.report for status in statuses if status.node}
 
@@ -134,9 +134,9 @@ class Cluster(ClusterShards):
             return None
 
     def _by_leader(self, row: MemberRow, report: Mapping[str, Any] | None) -> NodeInfo:
-        """Return a member as its leader and itself describe it."""
+        """Build a NodeInfo from the leader's `row` and the member's own `report`."""
         silent = None if row.silent_ms is None else row.silent_ms / 1000.0
-        lacks = _lacks(report)
+        lacks = _problems(report)
         if row.refused:
             lacks.append(f"the leader gives it no connection: {row.refused}")
         if row.lag_entries and not row.is_level and row.role == "voter":
@@ -181,7 +181,7 @@ class Cluster(ClusterShards):
     async def replace(
         self, old: NodeId, new: NodeId, address: str, *, wait: bool = True, timeout: float | None = None
     ) -> NodeInfo:
-        """Put `new` in the place of voter `old` once it has caught up, so that there are never fewer voters."""
+        """Replace the voter `old` once `new` has caught up, so that the number of voters never drops."""
         return await self._find(new, await self.client.replace_node(old, new, address, wait=wait, timeout=timeout))
 
     async def promote(self, node: NodeId, *, timeout: float | None = None) -> NodeInfo:
@@ -193,13 +193,13 @@ class Cluster(ClusterShards):
         return await self._find(node, await self.client.demote(node, timeout=timeout))
 
     async def transfer(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
-        """Let `target` lead, or without it the best of the other voters. Return who leads then."""
+        """Transfer leadership to `target`, by default the most suitable other voter. Return the new leader."""
         return await self.client.transfer_leader(target, timeout=timeout)
 
     async def drain(
         self, node: NodeId, *, wait: bool = True, on_progress: OnOverview | None = None, timeout: float | None = None
     ) -> NodeId:
-        """Let other nodes lead whatever `node` leads, before you stop it. Return who leads the cluster then.
+        """Transfer all leaderships away from `node` before you stop it. Return the cluster's leader.
 
         In a sharded cluster the node keeps its replicas, and leads none of them until `resume`, also after a restart.
         `wait` and `on_progress` are about its shards, as in `decommission`. Raises UnknownMember, or ChangeRefused if
@@ -235,7 +235,7 @@ def _with_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) ->
 def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
     """Return a member as it describes itself, while nobody leads."""
     group = home_of(report or {})
-    lacks = [*_lacks(report), "a leader: no majority of the voters is connected"]
+    lacks = [*_problems(report), "a leader: no majority of the voters is connected"]
     return NodeInfo(
         id=name,
         role=group.get("membership", "voter"),
@@ -247,8 +247,8 @@ def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
     )
 
 
-def _lacks(report: Mapping[str, Any] | None) -> list[str]:
-    """Return a sentence for each thing that is wrong, by the node's own report."""
+def _problems(report: Mapping[str, Any] | None) -> list[str]:
+    """Return a description of each problem in a node's status report."""
     if report is None:
         return ["it does not answer: see whether it runs, and what its log says"]
     row = node_row({"address": "", **report})
@@ -260,7 +260,7 @@ def _members_of(report: Mapping[str, Any]) -> set[NodeId]:
     return {name for kind in ("voters", "learners", "leaving") for name in group.get(kind, ())}
 
 
-def _essence(node: NodeInfo | None) -> tuple[Any, ...]:
+def _watched_fields(node: NodeInfo | None) -> tuple[Any, ...]:
     """Return the parts of a node whose change `changes` reports; its lag isn't one."""
     return (
         () if node is None else (node.role, node.is_leader, node.status, node.state, node.address, node.client_address)

@@ -1,4 +1,4 @@
-"""What has happened to the shards between two overviews."""
+"""Derive shard change events from two consecutive overviews."""
 
 from collections.abc import Iterator
 from typing import Literal

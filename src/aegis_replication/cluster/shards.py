@@ -1,4 +1,4 @@
-"""The calls of `Cluster` that show, move and split shards, and wait for that."""
+"""The methods of `Cluster` that inspect, move and split shards."""
 
 import asyncio
 from collections.abc import Callable
@@ -30,15 +30,15 @@ WAIT_SECONDS: Final = 3600.0
 POLL_SECONDS: Final = 0.2  # between two overviews while a call waits
 
 OnOverview: TypeAlias = Callable[[ShardOverview], None]
-"""Called with the shards and nodes as they are, about every 0.2 s while a call waits."""
+"""A callback that receives the current overview about every 0.2 s while a call waits."""
 
 IsDone: TypeAlias = Callable[[ShardOverview], bool]
 
 
 class ClusterShards:
-    """The part of a Cluster that is about shards. Its calls raise InvalidCommand if the cluster isn't sharded.
+    """The shard management methods of Cluster. They raise InvalidCommand if the cluster isn't sharded.
 
-    Calls that cause moves return the overview when those are over, and take these options:
+    Methods that cause moves return the overview when the moves are complete, and take these options:
 
     * `dry_run=True`: change nothing. `moving` and `planned` of the overview say what would be done, and why.
     * `wait=False`: return as soon as the request is accepted.
@@ -65,8 +65,8 @@ class ClusterShards:
     ) -> ShardOverview:
         """Move all replicas away from `node`, and remove it from the cluster. Stop it afterwards.
 
-        Raises ChangeRefused if fewer nodes than the replication factor would be left, or if `resume` calls it off;
-        UnknownMember if `node` is no member, or none any more.
+        Raises ChangeRefused if fewer nodes than the replication factor would remain, or if `resume` cancels the
+        decommission. Raises UnknownMember if `node` is not a member.
         """
         request = SetNodeState(node_id(node), "leaving", dry_run)
 
@@ -76,7 +76,7 @@ class ClusterShards:
                 raise ChangeRefused(f"{node} is {state} again: somebody has called its decommission off")
             return state is None
 
-        return await self._carry_out(request, is_gone if wait and not dry_run else None, on_progress, timeout)
+        return await self._submit(request, is_gone if wait and not dry_run else None, on_progress, timeout)
 
     async def resume(self, node: NodeId, *, timeout: float | None = None) -> ShardOverview:
         """Let `node` lead and hold shards again, after `drain` or an unfinished `decommission`. It doesn't wait."""
@@ -101,12 +101,12 @@ class ClusterShards:
         request = MoveReplica(whole("shard", shard), node_id(source), node_id(target), dry_run)
 
         def has_arrived(overview: ShardOverview) -> bool:
-            """Whether the replica is no longer on its way."""
+            """Whether the move is complete."""
             if (state := state_of(overview, request.target)) not in HOLDING:
                 raise ChangeRefused(f"{target} is {state or 'removed'} and can't keep shard {shard}: name another node")
             return not any(move.shard == shard and request.target in move.targets for move in overview.moving)
 
-        return await self._carry_out(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
+        return await self._submit(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
 
     async def split(
         self,
@@ -127,7 +127,7 @@ class ClusterShards:
         request = SplitShard(shard, generation_of(await self.shards(timeout=timeout), shard), key, dry_run)
 
         def has_split(overview: ShardOverview) -> bool:
-            """Whether the new shard is settled."""
+            """Whether the split is complete."""
             if shard in overview.splitting:
                 return False
             if generation_of(overview, shard) == request.generation:
@@ -140,7 +140,7 @@ class ClusterShards:
                 raise ChangeRefused(f"shard {shard} has split elsewhere meanwhile: look the key up, and ask again")
             return True
 
-        return await self._carry_out(request, has_split if wait and not dry_run else None, on_progress, timeout)
+        return await self._submit(request, has_split if wait and not dry_run else None, on_progress, timeout)
 
     async def rebalance(
         self,
@@ -150,15 +150,15 @@ class ClusterShards:
         on_progress: OnOverview | None = None,
         timeout: float | None = None,
     ) -> ShardOverview:
-        """Spread replicas and leaders evenly, also where `auto_rebalance` is off. A silent node is waited for."""
+        """Balance replicas and leaders, even if `auto_rebalance` is off. Waits for unresponsive nodes."""
         is_done = _is_at_rest if wait and not dry_run else None
-        return await self._carry_out(Rebalance(dry_run), is_done, on_progress, timeout)
+        return await self._submit(Rebalance(dry_run), is_done, on_progress, timeout)
 
     async def wait_at_rest(
         self, *, on_progress: OnOverview | None = None, timeout: float | None = None
     ) -> ShardOverview:
         """Wait until nothing moves or is planned, and each node answers or counts as lost; return the overview."""
-        return await self._carry_out(Describe(), _is_at_rest, on_progress, timeout)
+        return await self._submit(Describe(), _is_at_rest, on_progress, timeout)
 
     async def set_policy(
         self,
@@ -168,7 +168,7 @@ class ClusterShards:
         split_bytes: int | None = None,
         timeout: float | None = None,
     ) -> ShardOverview:
-        """Change settings of the whole cluster; None leaves one as it is. `sharding` of the overview shows them.
+        """Change the cluster's shard policy, shown as `sharding` in the overview. None keeps a setting.
 
         * `auto_rebalance`: whether replicas and leaders move for balance. Repair doesn't depend on it.
         * `replace_after`: seconds that a node may be silent before its replicas are made anew elsewhere.
@@ -199,9 +199,9 @@ class ClusterShards:
             rows = [row for row in overview.shards if node in row.copies or node == row.leader]
             return all(row.leader not in (None, node) and node not in row.voters[:1] for row in rows)
 
-        await self._carry_out(SetNodeState(node, "draining"), leads_none if wait else None, on_progress, timeout)
+        await self._submit(SetNodeState(node, "draining"), leads_none if wait else None, on_progress, timeout)
 
-    async def _carry_out(
+    async def _submit(
         self, request: ManagementRequest, is_done: IsDone | None, on_progress: OnOverview | None, timeout: float | None
     ) -> ShardOverview:
         """Make a request, and return the first overview for which `is_done` holds; without `is_done`, the answer."""

@@ -1,4 +1,4 @@
-"""The settings of a `Cluster`, and the values in which it describes nodes."""
+"""The configuration and result types of `Cluster`."""
 
 from enum import StrEnum
 
@@ -28,7 +28,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStatus(StrEnum):
-    """The condition of a node."""
+    """The health status of a node."""
 
     STARTING = "starting"  # it catches up with the log
     HEALTHY = "healthy"
@@ -38,7 +38,7 @@ class NodeStatus(StrEnum):
 
 
 class ClusterState(StrEnum):
-    """The condition of a cluster."""
+    """The overall health of a cluster."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"  # it takes writes, and a node lacks something or a shard a copy
@@ -46,7 +46,7 @@ class ClusterState(StrEnum):
 
 
 class NodeHealth(msgspec.Struct, frozen=True):
-    """What is wrong with a node, and how far it is behind."""
+    """A node's problems and replication lag."""
 
     lacks: tuple[str, ...] = ()  # one sentence for each thing that is wrong, with what to do
     lag_entries: int = 0  # of the log that it doesn't hold yet
@@ -73,7 +73,7 @@ class NodeInfo(msgspec.Struct, frozen=True):
 
 
 class ClusterStats(msgspec.Struct, frozen=True):
-    """A cluster in figures."""
+    """Summary statistics of a cluster."""
 
     state: ClusterState
     leader: NodeId | None
@@ -104,7 +104,7 @@ class ClusterChange(msgspec.Struct, frozen=True):
 
     @property
     def kind(self) -> str:
-        """What changed: "added", "removed", "state", "leader", "role" or "status"."""
+        """The kind of change: "added", "removed", "state", "leader", "role" or "status"."""
         if self.before is None or self.after is None:
             return "added" if self.before is None else "removed"
         if self.before.state != self.after.state:

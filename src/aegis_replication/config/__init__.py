@@ -1,4 +1,4 @@
-"""What a node is told: `load_config()` reads it, `NodeConfig` holds it."""
+"""Node configuration: `load_config()` reads and validates it, and returns a `NodeConfig`."""
 
 from aegis_replication.config.loading import load_config as load_config
 from aegis_replication.config.settings import NodeConfig as NodeConfig

@@ -41,11 +41,11 @@ def load_config(
     flags: Mapping[str, Any] | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> NodeConfig:
-    """The configuration of file `path`, overridden by AEGIS_<SECTION>__<KEY> variables, overridden by `flags`.
+    """Load the configuration file `path`, overridden by AEGIS_<SECTION>__<KEY> variables and then by `flags`.
 
-    `flags` maps "section.key" to a value, or to text that holds one; a value of None means "not given".
-    Raises ConfigError for an unreadable file, an unknown key, a wrong type or a value out of range, naming who set it,
-    the key, the value, the unit and a good value.
+    `flags` maps "section.key" to a value or its text form; None means "not given". Raises ConfigError for an unreadable
+    file, an unknown key, a wrong type or a value out of range. The message names the source, key, value and unit, and
+    suggests a valid value.
     """
     sources = (
         _from_file(path) if path is not None else (),
@@ -106,7 +106,7 @@ def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
 
 
 def _typographic(lines: list[str]) -> str:
-    """What to say of a character that word processors and web pages put where TOML wants a plain one."""
+    """Return a hint about the first typographic quote or space in `lines`; "" if there is none."""
     for number, line in enumerate(lines, 1):
         if found := _TYPOGRAPHIC.search(line):
             return f"; line {number} has a {unicodedata.name(found[0])} ({found[0]!r}): type a plain one in its place"
@@ -114,7 +114,7 @@ def _typographic(lines: list[str]) -> str:
 
 
 def _plain(name: str) -> str:
-    """The name of a section or a key as it is known, whatever its letter case, and with - or a blank for _."""
+    """Normalize a section or key name to lower case with underscores."""
     return name.strip().lower().replace("-", "_").replace(" ", "_")
 
 
@@ -223,19 +223,19 @@ def _whole(value: Any) -> Any:
 
 
 def _choices(field: Any) -> tuple[str, ...]:
-    """The words among which a setting chooses; none where it takes any value."""
+    """Return the allowed values of an enumerated setting; () for other settings."""
     return get_args(get_args(field.type)[0]) if isinstance(field.default, str) else ()
 
 
 def _peers_of_text(text: str) -> Iterator[dict[str, str]]:
-    """n2=127.0.0.1:7491,n3=127.0.0.1:7501, as flags and environment write it."""
+    """Parse a peer list from a flag or variable, such as "n2=127.0.0.1:7491,n3=127.0.0.1:7501"."""
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, _, address = part.partition("=")
         yield {"id": name.strip(), "address": address.strip()}
 
 
 def _plain_peers(peers: Any) -> Any:
-    """Tables of peers with names as they are known, and ids as text."""
+    """Return the peer tables with normalized keys and string ids."""
     if not isinstance(peers, list) or not all(isinstance(peer, dict) for peer in peers):
         return peers
     named = [{_plain(name): value for name, value in peer.items()} for peer in peers]
@@ -243,7 +243,7 @@ def _plain_peers(peers: Any) -> Any:
 
 
 def _check_names(config: NodeConfig) -> None:
-    """Ids are names, each once; addresses are addresses."""
+    """Raise ConfigError for invalid or duplicate node ids and for invalid addresses."""
     cluster = config.cluster
     where = _place(config.origin("cluster.peers"))
     if cluster.peers and not cluster.node_id:
@@ -281,7 +281,7 @@ def _check_names(config: NodeConfig) -> None:
 
 
 def _check_reachable(config: NodeConfig) -> None:
-    """Others are told where they can connect: at an address that means this node on their machines, too."""
+    """Raise ConfigError if an advertised address is a wildcard, or is required and can't be determined."""
     for key, address in [
         ("node.advertise", config.node.advertise),
         ("node.peer_advertise", config.node.peer_advertise),
@@ -296,12 +296,16 @@ def _check_reachable(config: NodeConfig) -> None:
     if config.cluster.join or config.peers:
         with_ports = config.listening_at(clients=CLIENT_PORT, peers=PEER_PORT)  # the system may yet have to choose them
         if not with_ports.peer_advertise:
-            raise _untold(config, "peer_listen", config.peer_listen, "the others", "peer_advertise", PEER_PORT)
+            raise _missing_advertise(
+                config, "peer_listen", config.peer_listen, "the others", "peer_advertise", PEER_PORT
+            )
         if not with_ports.advertise:
-            raise _untold(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
+            raise _missing_advertise(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
 
 
-def _untold(config: NodeConfig, listen: str, address: str, who: str, advertise: str, port: int) -> ConfigError:
+def _missing_advertise(
+    config: NodeConfig, listen: str, address: str, who: str, advertise: str, port: int
+) -> ConfigError:
     return ConfigError(
         f"{_place(config.origin(f'node.{listen}'))}node.{listen} = {address!r}: {who} can't connect to that: say where "
         f"they can with --{advertise.replace('_', '-')} (node.{advertise}), such as '10.0.0.4:{port}'"
@@ -316,7 +320,7 @@ def _name(value: str, key: str) -> NodeId:
 
 
 def _check_values(config: NodeConfig) -> None:
-    """What one key says must fit the others, and what this version can do."""
+    """Raise ConfigError if settings are inconsistent, unsupported or insecure."""
     raft = config.raft
     where = _place(config.origin("raft.election_timeout_min"))
     if raft.election_timeout_min <= raft.heartbeat_interval:

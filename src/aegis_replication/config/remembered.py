@@ -48,24 +48,24 @@ def stored_identity(directory: str) -> Identity | None:
 
 
 def remember_address(config: NodeConfig) -> None:
-    """Keep the peer address that this node was started with; a disk without room for it is no reason to stop."""
-    told = {"node.peer_listen": config.peer_listen, "node.peer_advertise": config.peer_advertise}
-    if told == _read(config.node.data):
+    """Store the peer address that this node was started with. Disk errors are ignored."""
+    addresses = {"node.peer_listen": config.peer_listen, "node.peer_advertise": config.peer_advertise}
+    if addresses == _read(config.node.data):
         return
     path = Path(config.node.data, FILE_NAME)
-    aside = path.with_suffix(".tmp")
+    temporary = path.with_suffix(".tmp")
     with contextlib.suppress(OSError):
-        aside.unlink(missing_ok=True)
-        aside.touch(0o600, exist_ok=False)
-        with aside.open("wb") as file:
-            file.write(msgspec.json.encode(told) + b"\n")
+        temporary.unlink(missing_ok=True)
+        temporary.touch(0o600, exist_ok=False)
+        with temporary.open("wb") as file:
+            file.write(msgspec.json.encode(addresses) + b"\n")
             file.flush()
             os.fsync(file.fileno())
-        aside.replace(path)
+        temporary.replace(path)
 
 
 def _read(directory: str) -> dict[str, str]:
-    """What was kept; nothing where that can't be read, as in a directory that is new."""
+    """Return the stored address settings, or an empty dict if the file is missing or unreadable."""
     with contextlib.suppress(OSError, msgspec.DecodeError):
         kept = msgspec.json.decode(Path(directory, FILE_NAME).read_bytes(), type=dict[str, str])
         return {key: kept[key] for key in _KEYS if key in kept}

@@ -50,7 +50,7 @@ class Peer(msgspec.Struct, frozen=True, gc=False):
 
 
 class ClusterSection(_Section, frozen=True):
-    """[cluster]: who this node is, and with whom it starts."""
+    """[cluster]: the node's identity and initial peers."""
 
     node_id: Annotated[str, _about("this node's name", examples=["n1"])] = ""
     name: Annotated[str, _about("the cluster's name: nodes of another one are refused", min_length=1)] = "aegis"
@@ -65,7 +65,7 @@ class ClusterSection(_Section, frozen=True):
 
 
 class NodeSection(_Section, frozen=True):
-    """[node]: what belongs to this process."""
+    """[node]: the settings local to this process."""
 
     data: Annotated[str, _about("the data directory", min_length=1)] = "aegis-data"
     listen: Annotated[str, _about("where clients connect")] = f"127.0.0.1:{CLIENT_PORT}"
@@ -109,7 +109,7 @@ class NodeSection(_Section, frozen=True):
 
 
 class ReplicationSection(_Section, frozen=True):
-    """[replication]: how many copies, and when a write counts."""
+    """[replication]: the replication factor and the default consistency level."""
 
     replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=FACTOR_MAX)] = 3
     consistency_level: Annotated[
@@ -157,7 +157,7 @@ class ShardingSection(_Section, frozen=True):
 
 
 class TransportSection(_Section, frozen=True):
-    """[transport]: how packets travel."""
+    """[transport]: the network protocol."""
 
     kind: Annotated[TransportKind, _about("for peers and clients; both: as grpc, and clients may speak TCP too")] = (
         "tcp"
@@ -165,7 +165,7 @@ class TransportSection(_Section, frozen=True):
 
 
 class LimitsSection(_Section, frozen=True):
-    """[limits]: how large things may be, and how many."""
+    """[limits]: limits on value size and connections."""
 
     value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=VALUE_BYTES_MAX)] = 1024 * 1024
     connections: Annotated[
@@ -205,7 +205,7 @@ _SHARDING_FIELDS: Final = {
 
 
 def settings() -> Iterator[tuple[str, str, str, Meta]]:
-    """Every key, its section, its name in it, and what is said about it."""
+    """Yield the key, section, field name and metadata of each setting."""
     for section, shape in SECTIONS.items():
         for field in msgspec.structs.fields(shape):
             yield f"{section}.{field.name}", section, field.name, field.type.__metadata__[0]
@@ -230,7 +230,7 @@ class Row(NamedTuple):
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """A checked configuration; `origins` says by whom each key was set ("default" where nobody did)."""
+    """A validated node configuration. `origins` maps each explicitly set key to its source."""
 
     cluster: ClusterSection = ClusterSection()
     node: NodeSection = NodeSection()
@@ -243,17 +243,17 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def node_id(self) -> NodeId:
-        """This node's name; "n1" when it is alone and nobody said."""
+        """This node's name; "n1" by default for a single node."""
         return self.cluster.node_id or "n1"
 
     @property
     def peers(self) -> dict[NodeId, str]:
-        """The other voters and where their peers connect."""
+        """The peer addresses of the other voters, by node id."""
         return {peer.id: peer.address for peer in self.cluster.peers if peer.id != self.node_id}
 
     @property
     def peer_listen(self) -> str:
-        """Where the other nodes connect: as set, or this node's own line among `peers`."""
+        """The listen address for peers: the explicit setting, or else this node's entry in `peers`."""
         if self.origin("node.peer_listen") == DEFAULT:
             for peer in self.cluster.peers:
                 if peer.id == self.node_id:
@@ -262,23 +262,23 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def peer_advertise(self) -> str:
-        """Where the others are told to connect; "" where nothing says how they reach this node.
+        """The address advertised to peers; "" if it can't be determined.
 
-        As set, or this node's own line among `peers`, or where it listens.
+        It defaults to this node's entry in `peers`, and then to the listen address.
         """
         own = [peer.address for peer in self.cluster.peers if peer.id == self.node_id]
         return advertised_address(self.node.peer_advertise or (own[0] if own else self.peer_listen), "")
 
     @property
     def advertise(self) -> str:
-        """Where clients are told to connect; "" where nothing says how others reach this node.
+        """The address advertised to clients; "" if it can't be determined.
 
-        As set, or where it listens; if that is on all addresses, at the host where its peers connect.
+        It defaults to the listen address, with a wildcard host replaced by the host of `peer_advertise`.
         """
         return advertised_address(self.node.advertise or self.node.listen, self.peer_advertise)
 
     def listening_at(self, *, clients: int, peers: int) -> "NodeConfig":
-        """A copy with the ports that this node has got, for those that the system was to choose."""
+        """Return a copy in which port 0 in each listen address is replaced by the bound port."""
         node = msgspec.structs.replace(
             self.node, listen=with_port(self.node.listen, clients), peer_listen=with_port(self.node.peer_listen, peers)
         )
@@ -296,11 +296,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, **{section: changed}, origins={**self.origins, key: origin})
 
     def raft_config(self) -> RaftConfig:
-        """What the consensus of this node is made with."""
+        """Return this node's RaftConfig."""
         return RaftConfig(node_id=self.node_id, peers=self.peers, **msgspec.structs.asdict(self.raft))
 
     def shard_settings(self) -> ShardSettings:
-        """Return what this node is told about shards. Only a key of [sharding] asks for them."""
+        """Return this node's shard settings. Only a key of [sharding] enables sharding."""
         rows = [row for row in self.rows() if row.key in _SHARDING_FIELDS and row.origin != DEFAULT]
         is_asked = any(row.key.startswith("sharding.") for row in rows)
         given = {_SHARDING_FIELDS[row.key]: row.value for row in rows} if is_asked else {}
@@ -315,7 +315,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         return Tls(node.tls_cert, node.tls_key, node.tls_ca, mode, node.tls_client_cert, node.tls_version_min)
 
     def wire_limits(self) -> Limits:
-        """The packets' limits that follow from the largest value."""
+        """Return the protocol's size limits, derived from the maximum value size."""
         value = self.limits.value_bytes
         least = Limits()
         return Limits(
@@ -326,18 +326,18 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def origin(self, key: str) -> str:
-        """Who set `key` ("raft.heartbeat_interval"): "default", "file PATH", "environment NAME" or "flag"."""
+        """Return the source of the setting `key`: "default", "file PATH", "environment NAME" or "flag"."""
         return self.origins.get(key, DEFAULT)
 
     def rows(self) -> list[Row]:
-        """Every setting with its value, unit and origin, in the order of the file."""
+        """Return every setting with its value, unit and origin, in declaration order."""
         return [
             Row(key, getattr(getattr(self, section), name), unit_of(meta), self.origin(key), meta.description or "")
             for key, section, name, meta in settings()
         ]
 
     def notes(self) -> list[str]:
-        """What an operator should know about this configuration: one line each, for the log and the status."""
+        """Return one-line warnings about this configuration, for the log and the status report."""
         lines = []
         if not self.shard_settings().given and "replication.replication_factor" in self.origins:
             lines.append("no effect: replication.replication_factor counts only beside [sharding], for a new cluster")

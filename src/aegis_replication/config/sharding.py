@@ -1,4 +1,4 @@
-"""What a node is told about shards, by its configuration or by arguments, and the checks of that."""
+"""A node's shard settings, from its configuration or from arguments, and their validation."""
 
 import socket
 from typing import Any, Final
@@ -20,7 +20,7 @@ _POLICY: Final = ("auto_rebalance", "replace_after_ms", "split_bytes")  # these 
 
 
 class ShardSettings(msgspec.Struct, frozen=True):
-    """The settings about shards that one node was started with. They found a cluster; then its catalog decides."""
+    """The shard settings that a node was started with. After bootstrap, the catalog takes precedence."""
 
     given: dict[str, Any] = {}  # the fields of Sharding that were set; empty: shards weren't asked for
     site: Site = Site()
@@ -31,7 +31,7 @@ class ShardSettings(msgspec.Struct, frozen=True):
         return Sharding(**self.given) if self.given else None
 
     def check_values(self) -> None:
-        """Raise ConfigError for a setting with which no cluster can begin."""
+        """Raise ConfigError if a setting is invalid."""
         sharding = Sharding(**self.given)
         if sharding.strategy not in STRATEGIES:
             raise ConfigError(f"strategy = {sharding.strategy!r}: give 'hash' or 'range'")
@@ -50,9 +50,9 @@ class ShardSettings(msgspec.Struct, frozen=True):
                 raise ConfigError(f"{name} = {value!r}: must be a whole number from {least} to {most}; try {usual}")
 
     def check_founding(self, founders: int) -> None:
-        """Raise ConfigError unless `founders` nodes can begin a cluster with these settings.
+        """Raise ConfigError unless the given number of initial voters can bootstrap with these settings.
 
-        A replication factor that nobody has set is no obstacle: shards get their other replicas when nodes join.
+        The default replication factor is always accepted: shards get their remaining replicas when nodes join.
         """
         self.check_values()
         if (factor := self.given.get("replication_factor", 1)) > founders:
@@ -85,7 +85,7 @@ class ShardSettings(msgspec.Struct, frozen=True):
 
 
 def site_of(host: str, zone: str) -> Site:
-    """Return where a node stands; without `host`, on this machine by its name. Raises ConfigError for a bad label."""
+    """Return a node's Site; `host` defaults to the host name. Raises ConfigError for an invalid label."""
     for name, label in (("host", host), ("zone", zone)):
         if not (type(label) is str and label.isprintable() and len(label) <= LABEL_CHARACTERS_MAX):
             raise ConfigError(f"{name} = {label!r}: give a name of up to {LABEL_CHARACTERS_MAX} printable characters")

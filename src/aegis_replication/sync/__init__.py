@@ -1,4 +1,4 @@
-"""The same API without `await`, for any number of threads: everything runs on one event loop in a thread of its own.
+"""The blocking, thread-safe API. All calls run on one event loop in a background thread.
 
 from aegis_replication import sync
 

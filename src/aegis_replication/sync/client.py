@@ -27,13 +27,13 @@ from aegis_replication.transport.tls import Tls
 
 
 class WriteBatch:
-    """Writes that happen together, in the order in which they were added, or not at all. `db.batch()` makes one.
+    """A sequence of writes that is applied atomically and in order. Create one with `db.batch()`.
 
         batch = db.batch().require("a", expect_version=3).put("a", "1").delete("b")
         done = batch.commit()
 
-    Each method but `commit` returns the batch itself and sends nothing. A batch may be committed more than once; each
-    time it does all of it again.
+    Every method except `commit` returns the batch and sends nothing. A batch may be committed more than once; each
+    commit applies all of its writes again.
     """
 
     _inner: batch.WriteBatch
@@ -84,31 +84,31 @@ class WriteBatch:
         return self
 
     def commit(self, *, consistency: str | None = None, timeout: float | None = None) -> BatchResult:
-        """Carry out the batch if all its conditions hold.
+        """Apply the batch atomically if all its conditions hold.
 
-        The result is true if all was done; `results` then has the new version for a put, the former version for a
-        delete, the sum for an increment, and the number of removed keys for a prefix. It is false, and nothing was
-        done, if a condition doesn't hold; `failed` is its position, from 0.
+        If the batch was applied, the result is truthy, and `results` has the new version for a put, the previous
+        version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
+        fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
         return self._thread.call(self._inner.commit(consistency=consistency, timeout=timeout))
 
 
 class Transaction:
-    """Reads and writes of keys that happen at one point in time, or not at all. `db.transaction()` makes one.
+    """An optimistic, serializable transaction over keys. Create one with `db.transaction()`.
 
         with db.transaction() as tx:
             if tx.increment("stock", -1) < 0:
                 raise LookupError("sold out")
             tx.put("order/17", "teapot")
 
-    The transaction is committed at the end of its block. If the block raises, nothing is written. Reads ask the cluster
-    at once, and give the same again when repeated. Writes wait until the commit; reads of this transaction see them.
-    The commit raises Conflict, and nothing is written, if somebody else has changed a key that was read.
+    The transaction commits at the end of its block. If the block raises, nothing is written. Reads go to the cluster
+    immediately and are repeatable. Writes are buffered until the commit and are visible to the transaction's own reads.
+    If another writer changed a key that was read, the commit writes nothing and raises Conflict.
 
-    A block that reads several keys one by one may see one from before and another from after somebody else's
-    transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
-    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
-    may be in any shards, but only those of one shard are read at one moment.
+    Separate reads may see inconsistent values, from before and after another transaction. The commit then fails, but
+    the block's code still runs with those values, so read related keys with one `get_many`. Reading and writing more
+    than 10,000 keys raises LimitExceeded. The keys may be in any shards, but a read is a consistent snapshot only
+    within one shard.
     """
 
     _inner: transaction.Transaction
@@ -123,7 +123,7 @@ class Transaction:
 
     @property
     def state(self) -> TransactionState:
-        """How far the transaction is, such as PREPARING until its commit, or COMMITTED."""
+        """The current state of the transaction, such as PREPARING (before the commit) or COMMITTED."""
         return self._thread.call_function(lambda: self._inner.state)
 
     def get(self, key: Text) -> KeyValue | None:
@@ -136,16 +136,16 @@ class Transaction:
     def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        Those that this transaction had not read before are of one moment if they fit one shard's reply (1 MiB).
+        Keys read for the first time form a consistent snapshot if they fit one shard's reply (1 MiB).
         """
         return self._thread.call(self._inner.get_many(keys))
 
     def put(self, key: Text, value: Text) -> None:
-        """Set `key` to `value` at the end of the transaction."""
+        """Set `key` to `value` when the transaction commits."""
         self._thread.call(self._inner.put(key, value))
 
     def delete(self, key: Text) -> None:
-        """Remove `key` at the end of the transaction."""
+        """Remove `key` when the transaction commits."""
         self._thread.call(self._inner.delete(key))
 
     def cas(
@@ -167,10 +167,10 @@ class Transaction:
         return self._thread.call(self._inner.increment(key, by))
 
     def commit(self) -> None:
-        """Carry out all writes if no key that was read has changed since. The end of the block does this by itself.
+        """Apply all writes atomically. Leaving the transaction's block calls this method.
 
-        Raises Conflict if one has; nothing was written then. Raises OutcomeUnknown when no answer came in time: the
-        writes may have been, or may still be, carried out.
+        If a key that was read has changed, nothing is written and Conflict is raised. If no reply arrives in time,
+        OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._thread.call(self._inner.commit())
 
@@ -214,25 +214,26 @@ class Client(UsersClient, BackupClient):
         version = db.put("greeting", "hello")
         found = db.get("greeting")  # KeyValue(key=b'greeting', value=b'hello', version=1)
 
-    Keys and values are bytes, or text, which is stored as UTF-8. A key's version is the number of the write that set
-    it, counted over all keys; 0 stands for a key that is absent.
+    Keys and values are bytes, or text that is stored as UTF-8. A key's version is the sequence number of the write that
+    set it, counted across all keys. Version 0 means that the key is absent.
 
-    In a sharded cluster each shard counts its own versions. A call over several shards is current in each of them, but
-    not of one moment. Batches and transactions are atomic over any shards.
+    In a sharded cluster each shard has its own version counter. A read across shards is up to date in each shard, but
+    is not a consistent snapshot. Batches and transactions are atomic across shards.
 
-    Every call takes `timeout=` in seconds; without it, the client's own counts. Until then the client looks for the
-    leader, follows it when it changes, and repeats what was refused or lost. No write is applied twice by that.
+    Every call takes `timeout=` in seconds, which defaults to the client's timeout. Within that time the client finds
+    the leader, follows leader changes, and retries rejected or lost requests. The cluster deduplicates these retries,
+    so no write is applied twice.
 
     Errors that any call may raise:
 
-    * `InvalidArgument`, also in the forms `LimitExceeded` and `InvalidCommand`: correct the arguments.
-    * `Unavailable`: no node leads, or none can be reached. The call had no effect.
-    * `Overloaded`, `DiskFull`: the nodes had no room for the call until it timed out. It had no effect.
-    * `OutcomeUnknown`: a write was sent, and no answer came in time. It may have been applied, or may still be: its
-      `settle()` finds out. A write that you cancel yourself is in the same state.
-    * `DeadlineExceeded`: a read was sent, and no answer came in time.
-    * `Refused`: the nodes don't serve this client, and say why, or they belong to another cluster than at first.
-    * `Unauthenticated`, `PermissionDenied`: this client is no user of the cluster, or its user lacks a role.
+    * `InvalidArgument`, including `LimitExceeded` and `InvalidCommand`: correct the arguments.
+    * `Unavailable`: there is no leader, or no node is reachable. The call had no effect.
+    * `Overloaded`, `DiskFull`: backpressure or a full disk persisted until the timeout. The call had no effect.
+    * `OutcomeUnknown`: a write was sent but got no reply in time. It may have been applied, or may still be; the
+      error's `settle()` determines the outcome. The outcome of a cancelled write is also unknown.
+    * `DeadlineExceeded`: a read was sent but got no reply in time.
+    * `Refused`: the nodes reject this client, or belong to a different cluster than the one it first reached.
+    * `Unauthenticated`, `PermissionDenied`: the client has no valid credentials, or its user lacks a role.
     """
 
     _inner: client.Client
@@ -248,8 +249,8 @@ class Client(UsersClient, BackupClient):
     def put(self, key: Text, value: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
         """Set `key` to `value`, and return the key's new version.
 
-        It returns when a majority of the nodes has the write on disk. With consistency="all" it returns when every
-        voter shows the write, too, and raises NotEverywhere, naming the others, if some don't in time.
+        Returns once the write is durable on a majority. With consistency="all", also waits until every voter has
+        applied it; on timeout, NotEverywhere names the lagging voters.
         """
         return self._thread.call(self._inner.put(key, value, consistency=consistency, timeout=timeout))
 
@@ -267,15 +268,16 @@ class Client(UsersClient, BackupClient):
             found = db.get("greeting")
             print("absent" if found is None else found.value)
 
-        The answer shows every write that was acknowledged before the call. All reads take these options:
+        By default, reads are linearizable: they see every write acknowledged before the call. All reads take these
+        options:
 
-        * `consistency`: "quorum" is what was just said; "one" lets any node answer at once, with a state of any age;
-          "all" returns when every voter shows the same, and raises NotEverywhere if some don't in time. None: as the
-          nodes are configured, which is "quorum" unless somebody changed it.
-        * `replica="any"`: any node answers, instead of the leader. It first asks the leader up to where it must have
-          applied the log, so its answer is as current; the leader has less to do.
-        * `max_staleness`: any node may answer at once if its state surely holds every write that was acknowledged more
-          than so many seconds ago.
+        * `consistency`: "quorum" is linearizable. "one" lets any node reply immediately, however stale its state. "all"
+          also waits for every voter to catch up, and raises NotEverywhere on timeout. None uses the cluster's
+          configured level, "quorum" by default.
+        * `replica="any"`: any replica may serve the read, which reduces the leader's load. The replica first gets a
+          read index from the leader, so the read is still linearizable.
+        * `max_staleness`: any replica may reply immediately if it is known to have every write acknowledged more than
+          this many seconds ago.
         """
         return self._thread.call(
             self._inner.get(key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout)
@@ -292,8 +294,8 @@ class Client(UsersClient, BackupClient):
     ) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        All are of one moment if they are in one shard and fit one reply (about 1 MiB, 10,000 keys). Otherwise each is
-        current by itself. The options are those of `get`.
+        If the keys are in one shard and fit one reply (about 1 MiB, 10,000 keys), the result is a consistent snapshot.
+        Otherwise the consistency level applies to each key separately. The options are those of `get`.
         """
         return self._thread.call(
             self._inner.get_many(
@@ -325,9 +327,9 @@ class Client(UsersClient, BackupClient):
             if not db.cas("greeting", "bye", expect_version=version):
                 print("somebody else has changed it since")
 
-        With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
-        must hold; if neither is, it raises InvalidArgument. The result is true if the key was set, and its `version` is
-        the version that the key has now.
+        `new=None` removes the key. `expect_version=0` requires the key to be absent. If both expectations are given,
+        both must hold; if neither is, InvalidArgument is raised. The result is truthy if the key was set, and its
+        `version` is the key's current version.
         """
         return self._thread.call(
             self._inner.cas(
@@ -355,14 +357,14 @@ class Client(UsersClient, BackupClient):
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page:
-        """Return one page of keys and values, in the order of the keys' bytes. `scan` goes through all pages.
+        """Return one page of keys and values, in bytewise key order. `scan` iterates over all pages.
 
             page = db.list(prefix="user/")
             more = db.list(prefix="user/", cursor=page.cursor)  # unless page.cursor is None: that was the last
 
-        The range is all keys that begin with `prefix`; or those from `start` up to `end`, without `end` itself; or all
-        keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB for each shard. Each page is current by
-        itself. The other options are those of `get`.
+        The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
+        default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
+        separate read. The other options are those of `get`.
         """
         return self._thread.call(
             self._inner.list(
@@ -390,7 +392,7 @@ class Client(UsersClient, BackupClient):
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Iterator[KeyValue]:
-        """Go through all keys and values of a range, in the order of the keys' bytes.
+        """Iterate over the keys and values of a range, in bytewise key order.
 
             for item in db.scan(prefix="user/"):
                 print(item.key, item.value)
@@ -447,11 +449,11 @@ class Client(UsersClient, BackupClient):
     ) -> int:
         """Remove the keys of a range, and return how many there were.
 
-        The range is all keys that begin with `prefix`, or those from `start` up to `end`, without `end` itself. With
-        `limit`, only the first `limit` of them are removed. Raises InvalidArgument if no range is given; `start=""`
+        The range is the keys that begin with `prefix`, or the keys from `start` (inclusive) to `end` (exclusive). With
+        `limit`, only the first `limit` keys are removed. Raises InvalidArgument if no range is given; `start=""`
         removes everything.
 
-        In a sharded cluster each shard removes its keys by itself. If only some do, it raises OutcomeUnknown.
+        The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
         return self._thread.call(
             self._inner.delete_range(
@@ -460,12 +462,12 @@ class Client(UsersClient, BackupClient):
         )
 
     def batch(self) -> WriteBatch:
-        """Return an empty batch, for writes that happen together or not at all.
+        """Return an empty batch, whose writes are applied atomically.
 
             batch = db.batch().require("a", expect_version=3).put("a", "1").delete("b")
             done = batch.commit()
 
-        Nothing is sent before `commit`. To read keys and write what follows from them, use `transaction`.
+        Nothing is sent before `commit`. For writes that depend on reads, use `transaction`.
         """
         return WriteBatch.around(self._inner.batch(), self._thread)
 
@@ -477,16 +479,16 @@ class Client(UsersClient, BackupClient):
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> BatchResult:
-        """Carry out all `operations` in this order if all `conditions` hold, and else none. `batch` is easier to write.
+        """Apply `operations` atomically and in order if all `conditions` hold. `batch` is more convenient.
 
             from aegis_replication.state_machine.commands import Condition, Delete, Put
 
             done = db.write_batch([Put(b"a", b"1"), Delete(b"b")], [Condition(b"a", expect_version=3)])
 
-        The result is true if all was done, and its `results` are those of the operations. It is false, and nothing was
-        done, if a condition doesn't hold or a CompareAndSet among the operations fails; then `failed` is the position
-        of the first of these, with conditions counted before operations, from 0. Raises NotAnInteger, and nothing was
-        done, if an Increment fails. Over several shards, the failure that is reported need not be the first.
+        If the batch was applied, the result is truthy and `results` has the result of each operation. If a condition or
+        a CompareAndSet fails, nothing is written, the result is falsy, and `failed` is the zero-based index of the
+        first failure, counting conditions before operations. If an Increment fails, nothing is written and NotAnInteger
+        is raised. Across shards, the reported failure need not be the first.
         """
         return self._thread.call(
             self._inner.write_batch(operations, conditions, consistency=consistency, timeout=timeout)
@@ -500,9 +502,9 @@ class Client(UsersClient, BackupClient):
                     raise LookupError("sold out")
                 tx.put("order/17", "teapot")
 
-        The end of the block raises Conflict, and nothing is written, if a key that the transaction has read was changed
-        by somebody else: `transact` runs it again then. `timeout` is for the whole transaction; without it, each of its
-        requests may take as long as any call of this client.
+        If another writer changed a key that the transaction read, the commit writes nothing and raises Conflict; use
+        `transact` to retry automatically. `timeout` covers the whole transaction. Without it, each request has the
+        client's default timeout.
         """
         return Transaction.around(self._inner.transaction(timeout=timeout), self._thread)
 
@@ -516,10 +518,9 @@ class Client(UsersClient, BackupClient):
 
             left = db.transact(reserve)
 
-        After a Conflict, `work` runs again, with pauses, until it is committed or `timeout` seconds are over. So keep
-        everything out of it that must not happen several times, such as sending mail. It never runs again after an
-        OutcomeUnknown. Each attempt gets a new `tx`. If `work` returns a lazy result, such as a generator, nothing is
-        written and InvalidArgument is raised.
+        After a Conflict, `work` is retried with backoff until it commits or `timeout` expires. Avoid side effects that
+        aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
+        `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self._inner.timeout if timeout is None else timeout)
         while True:
@@ -535,17 +536,17 @@ class Client(UsersClient, BackupClient):
             shop = db.machine(Inventory)
             is_reserved = shop.reserve("teapot", 3)
 
-        Each method also takes `timeout=`, and queries take the options of `get`. What it raises is that of `call` and
-        `query`. A sharded cluster has no such class: InvalidCommand is raised, here or by the first method.
+        Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
+        In a sharded cluster, this call or the first method call raises InvalidCommand.
         """
         return MachineProxy.around(self._inner.machine(cls), self._thread)
 
     def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        """Carry out a @command of the replicated StateMachine class, and return what it returned.
+        """Run a @command of the replicated StateMachine class, and return its result.
 
             is_reserved = db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
 
-        Raises CommandFailed if the command raised; the state is as it was before then.
+        If the command raises, the state is unchanged and CommandFailed is raised.
         """
         return self._thread.call(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
@@ -559,7 +560,7 @@ class Client(UsersClient, BackupClient):
         timeout: float | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Ask a @query of the replicated StateMachine class, and return what it returned.
+        """Run a @query of the replicated StateMachine class, and return its result.
 
             count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
 
@@ -578,44 +579,45 @@ class Client(UsersClient, BackupClient):
         )
 
     def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> ObjectHandle:
-        """Return the object `name`, of a type of `aegis_replication.crdt`. Its first change makes it.
+        """Return a handle to the object `name`, whose type `kind` is from `aegis_replication.crdt`.
 
             visits = db.crdt("visits", PNCounter)
             visits.increment()
             print(visits.value())
 
-        Any node changes and reads objects, also one that is cut off. The client stays with the first that answers.
+        The first update creates the object. Any node serves updates and reads, even during a network partition. The
+        client keeps using the first node that replies.
 
-        * `consistency`: how many nodes take part in calls that name no level: "one", "quorum" or "all".
-        * `node`: the name of the only node to ask.
+        * `consistency`: the default consistency level of the handle's calls: "one", "quorum" or "all".
+        * `node`: send all calls to the node with this name.
         """
         return ObjectHandle.around(self._inner.crdt(name, kind, consistency=consistency, node=node), self._thread)
 
     def crdts(
         self, prefix: str = "", *, limit: int | None = None, node: str | None = None, timeout: float | None = None
     ) -> NamesAndTypes:
-        """Return the name and the type's name of each object of one node whose name begins with `prefix`.
+        """Return (name, type name) for each CRDT object whose name begins with `prefix`, as seen by one node.
 
-        They are ordered by name; `limit` is how many are returned at most.
+        The result is ordered by name and has at most `limit` items.
         """
         return self._thread.call(self._inner.crdts(prefix, limit=limit, node=node, timeout=timeout))
 
     def export_crdts(
         self, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
     ) -> bytes:
-        """Return all objects as of one moment at one node, for `import_crdts`. `timeout` is for each step.
+        """Return a snapshot of one node's CRDT objects, for `import_crdts`. `timeout` applies to each step.
 
-        The node first fetches the changes of as many members as `consistency` says. Raises NotEverywhere if it can't.
+        The node first fetches updates from as many members as `consistency` requires, or raises NotEverywhere.
         """
         return self._thread.call(self._inner.export_crdts(consistency=consistency, node=node, timeout=timeout))
 
     def import_crdts(
         self, export: bytes, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
     ) -> int:
-        """Merge an export of any cluster into this one, and return how many objects it holds. Safe to repeat.
+        """Merge an export from any cluster into this one, and return the number of objects in it.
 
-        Nothing counts twice, and no later change is undone. Returns when as many members as `consistency` says have
-        all of it. `timeout` is for each step. Raises UndecodableBytes, with nothing changed, for a damaged export.
+        The import is idempotent and undoes no later update. It returns once as many members as `consistency` requires
+        have all of it. `timeout` applies to each step. A corrupt export raises UndecodableBytes and changes nothing.
         """
         return self._thread.call(self._inner.import_crdts(export, consistency=consistency, node=node, timeout=timeout))
 
@@ -635,42 +637,42 @@ class Client(UsersClient, BackupClient):
 
             overview = db.manage(SetNodeState("n2", "draining"))
 
-        It returns when the request is accepted; the moves follow. `Cluster` makes the same requests and waits for them.
-        Raises InvalidCommand if the cluster isn't sharded, ChangeRefused if the request can't be met, and ChangePending
-        if other moves were in its way until the call timed out.
+        Returns when the request is accepted; use `Cluster` to also wait for the resulting moves. Raises InvalidCommand
+        if the cluster isn't sharded, ChangeRefused if the request is rejected, and ChangePending if other moves blocked
+        it until the timeout.
         """
         return self._thread.call(self._inner.manage(request, timeout=timeout))
 
     def unsettled_transactions(self, only: str | None = None, *, timeout: float | None = None) -> UnsettledTransactions:
-        """Return the transactions over several shards that hold locks or are on record, or `only` the one of this id.
+        """Return the cross-shard transactions that still have locks or a commit record. `only` selects one id.
 
-        Each shard names its oldest 1,000 of either kind. Shards that don't answer in time are named in the result.
+        Each shard reports its oldest 1,000 of each kind. The result also lists the shards that timed out.
         """
         return self._thread.call(self._inner.unsettled_transactions(only, timeout=timeout))
 
     def resolve_transaction(self, id: str, *, timeout: float | None = None) -> bool | None:
-        """Settle a transaction now, as leaders do after a second: complete it if it is committed, else abort it.
+        """Resolve a transaction now, as leaders do after a second: complete it if committed, else abort it.
 
-        Returns whether it is committed; None if no shard holds anything of it any more. Its anchor must have a leader.
+        Returns whether it committed, or None if it was already resolved. Its primary shard must have a leader.
         """
         return self._thread.call(self._inner.resolve_transaction(id, timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> tuple[NodeStatus, ...]:
-        """Ask every known node how it is, and return a NodeStatus of each, ordered by name.
+        """Return the NodeStatus of every known node, ordered by name.
 
             for node in db.status():
                 print(node.node or node.address, node.role, node.error)
 
-        A node that doesn't answer within `timeout` has an `error`; nothing is raised. The default is 1 second plus time
-        for the node's distance, after up to 4 seconds for the client's first connection.
+        If a node doesn't reply within `timeout`, its status has an `error` and nothing is raised. The default is 1
+        second plus network latency, after up to 4 seconds for the client's first connection.
         """
         return self._thread.call(self._inner.status(timeout=timeout))
 
     def close(self) -> None:
-        """Close all connections; `with` does it at its end.
+        """Close all connections. Leaving the `with` block calls this method.
 
-        Calls that still wait raise OutcomeUnknown if they are writes on their way, and Unavailable or DeadlineExceeded
-        otherwise. Any event loop may close the client, and a cancelled `close` still closes it.
+        In-flight writes raise OutcomeUnknown; other pending calls raise Unavailable or DeadlineExceeded. Any event loop
+        may close the client, and a cancelled `close` still closes it.
         """
         self._thread.call_close(self._inner.close())
 
@@ -698,16 +700,16 @@ def connect(
         with sync.connect("aegis://n1:7480,n2:7480") as db:
             db.put("greeting", "hello")
 
-    One address is enough, since the cluster names the other nodes; with several, one of them may be down. Without a
-    port, 7480 is taken. "grpc://" is for nodes that speak gRPC. Nothing is sent before the first call.
+    One address is enough, because the client discovers the other nodes; give several in case one is down. The default
+    port is 7480. Use "grpc://" for gRPC nodes. The client connects on its first call.
 
-    * `cluster`: the cluster's name. Calls raise Refused when the nodes belong to another one. "": any cluster.
-    * `timeout`: seconds that a call may take which names no `timeout` itself.
-    * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it connections are plain.
-    * `token`: a user's token, for a cluster that has users. It goes before the name in a certificate.
-    * `insecure=True`: send the token to other machines although TLS isn't required.
+    * `cluster`: the expected cluster name, or "" for any. If the name differs, calls raise Refused.
+    * `timeout`: the default timeout of each call, in seconds.
+    * `tls`: the client's certificate, as `Tls("certs/alice.crt")`. Without it, connections are unencrypted.
+    * `token`: a user's token, if the cluster has users. It takes precedence over the name in a certificate.
+    * `insecure=True`: allow sending the token to other machines without requiring TLS.
 
-    Raises InvalidArgument when `addresses` can't be read, and ConfigError when the files of `tls` can't be used.
+    Raises InvalidArgument if `addresses` is malformed, and ConfigError if the files of `tls` are unusable.
     """
     return Client.around(
         client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),

@@ -18,18 +18,17 @@ from aegis_replication.storage.backup_file import BackupHead
 
 
 class MembersClient:
-    """The part of a client that tells who the members of a cluster are, and adds, removes and replaces them.
+    """The membership methods of Client: list, add, remove and replace nodes.
 
     In a sharded cluster the members, their roles and the leader are those of the catalog's group.
 
-    One change is made at a time: a call waits until those before it are over. A call for something that is so already
-    changes nothing, so each may be repeated. Errors of changes:
+    Changes run one at a time, so a call waits for earlier changes to finish. They are idempotent, and may raise:
 
-    * `ChangeRefused`, in one of its forms `WouldLoseQuorum`, `LearnerLags`, `UnknownMember` and `MemberExists`: the
-      change can't be made as asked, and nothing was changed. The message says what to do.
-    * `ChangePending`: other changes went on until the call timed out. Nothing was changed.
-    * `OutcomeUnknown`, `DeadlineExceeded`: the change was begun, and may still come about.
-    * `Refused`: the node was added, but the leader doesn't let it connect. The message says why.
+    * `ChangeRefused` or its subclasses `WouldLoseQuorum`, `LearnerLags`, `UnknownMember` and `MemberExists`: the change
+      was rejected and had no effect. The message says what to do.
+    * `ChangePending`: other changes were in progress until the call timed out. Nothing was changed.
+    * `OutcomeUnknown`, `DeadlineExceeded`: the change has started and may still complete.
+    * `Refused`: the node was added, but the leader rejects its connection. The message says why.
     """
 
     _inner: members.MembersClient
@@ -75,7 +74,7 @@ class MembersClient:
         * `incarnation`: the number of its data directory, if known. A node with another directory is refused then.
         * `on_progress`: called with the members now and then while the call waits.
 
-        Raises DeadlineExceeded if the node hasn't caught up in time; it goes on by itself.
+        Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
         return self._thread.call(
             self._inner.add_node(
@@ -86,7 +85,7 @@ class MembersClient:
     def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
 
-        With `joint=True` the change goes through a joint configuration, also where one step would do.
+        `joint=True` forces joint consensus even if a single-step change would suffice.
         """
         return self._thread.call(self._inner.promote(node, joint=joint, timeout=timeout))
 
@@ -97,16 +96,16 @@ class MembersClient:
     def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
-        A leader may remove itself: it hands its leadership over first. Raises WouldLoseQuorum if the voters that are
-        left could not elect a leader. `joint`: see `promote`. Raises ChangeRefused if the node runs, and can't pass on
-        changes of objects that only it has.
+        If `node` is the leader, it transfers leadership first. Raises WouldLoseQuorum if the remaining voters could not
+        elect a leader, and ChangeRefused if the node is running and can't replicate CRDT updates that only it has. For
+        `joint`, see `promote`.
         """
         return self._thread.call(self._inner.remove_node(node, joint=joint, timeout=timeout))
 
     def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
-        """Tell the members at which "host:port" the other nodes reach `node` from now on; return the members.
+        """Set the peer address of `node` to the "host:port" `address`, and return the members.
 
-        A node that moves does this by itself when it connects. It is needed only if it can reach no other node.
+        A node announces its new address when it connects, so this call is needed only if it can reach no peer.
         """
         return self._thread.call(self._inner.set_address(node, address, timeout=timeout))
 
@@ -132,27 +131,27 @@ class MembersClient:
         )
 
     def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
-        """Move leadership to the node `target`, and return the name of the leader afterwards.
+        """Transfer leadership to the node `target`, and return the name of the new leader.
 
-        Without `target` it goes to the most suitable other voter. Writes go on meanwhile. Raises ChangeRefused if the
-        node can't lead.
+        `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
+        ChangeRefused if the node can't become leader.
         """
         return self._thread.call(self._inner.transfer_leader(target, timeout=timeout))
 
     def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
         """Switch leases on or off for the whole cluster, and return the members; their `lease_ms` is 0 when off.
 
-        With leases the leader answers reads without asking the other nodes. They are current then only while no node's
-        clock runs more than a tenth too fast or too slow.
+        With leases the leader serves reads without contacting the other nodes. Such reads are linearizable only while
+        every node's clock rate is accurate to within 10%.
         """
         return self._thread.call(self._inner.set_lease(on, timeout=timeout))
 
 
 class UsersClient(MembersClient):
-    """The part of a client that says who may do what. Until the first user is defined, everybody may do everything.
+    """The access control methods of Client. Access is unrestricted until the first user is defined.
 
-    When a change returns, it holds on all nodes that the leader reaches, also for open connections. Nodes that don't
-    have it yet are named in a warning of the logger "aegis.client". Errors of changes:
+    When a call returns, its change applies on all nodes that the leader reaches, including on open connections. The
+    logger "aegis.client" warns about nodes that don't have it yet. Changes may raise:
 
     * `ChangeRefused`: the user, token or role doesn't exist, or no admin would be left. Nothing was changed.
     * `PermissionDenied`: this client's user is no admin.
@@ -182,13 +181,13 @@ class UsersClient(MembersClient):
         token: str | bool = True,
         timeout: float | None = None,
     ) -> str:
-        """Define a user with a `role` on the keys that begin with `prefix`, and return its token. Keep that safe.
+        """Create a user with `role` on the keys that begin with `prefix`, and return the user's secret token.
 
             root = db.add_user("root", "admin")  # from now on only users are admitted
             shop = db.add_user("shop", "write", prefix="orders/")
 
-        The first user must be an admin without a prefix, and this client goes on as that user. `token` may be one of
-        your own, of 32 or more random characters; or False for a user with only a certificate, and "" is returned.
+        The first user must be an admin without a prefix, and this client then authenticates as that user. `token` may
+        be your own token of 32 or more random characters. `token=False` creates a certificate-only user and returns "".
         """
         return self._thread.call(self._inner.add_user(name, role, prefix=prefix, token=token, timeout=timeout))
 
@@ -197,11 +196,11 @@ class UsersClient(MembersClient):
         self._thread.call(self._inner.remove_user(name, timeout=timeout))
 
     def add_token(self, user: str, *, timeout: float | None = None) -> str:
-        """Give a user one more token, and return it. The cluster keeps only its hash."""
+        """Create and return an additional token for a user. The cluster stores only its hash."""
         return self._thread.call(self._inner.add_token(user, timeout=timeout))
 
     def revoke_token(self, user: str, token_id: str, *, timeout: float | None = None) -> None:
-        """Make a user's token invalid. `token_id` is one of those that `users` lists."""
+        """Revoke a user's token. `users` lists the values for `token_id`."""
         self._thread.call(self._inner.revoke_token(user, token_id, timeout=timeout))
 
     def grant_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
@@ -209,16 +208,16 @@ class UsersClient(MembersClient):
         self._thread.call(self._inner.grant_role(user, role, prefix=prefix, timeout=timeout))
 
     def revoke_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
-        """Take from a user the role that was granted with exactly this prefix."""
+        """Revoke the role that was granted to a user with exactly this prefix."""
         self._thread.call(self._inner.revoke_role(user, role, prefix=prefix, timeout=timeout))
 
     def remove_all_users(self, *, timeout: float | None = None) -> None:
-        """Remove all users, so that everybody may do everything again."""
+        """Remove all users, which disables access control."""
         self._thread.call(self._inner.remove_all_users(timeout=timeout))
 
 
 class BackupClient:
-    """The part of a client that takes backups of a running cluster."""
+    """The backup method of Client."""
 
     _inner: backup.BackupClient
     _thread: LoopThread
@@ -238,28 +237,27 @@ class BackupClient:
         on_progress: OnBackup | None = None,
         timeout: float = BACKUP_SECONDS,
     ) -> BackupHead:
-        """Write all data of the cluster to the file at `path`, and return what the file holds.
+        """Back up all data of the cluster to the file at `path`, and return the backup's header.
 
             head = db.backup("orders.backup")
             print(head.cluster, head.snapshot_bytes)
 
-        The backup holds every write that was acknowledged before the call. Reads and writes go on meanwhile. `restore`
-        makes a new cluster of the file.
+        The backup contains every write acknowledged before the call. Reads and writes continue during the backup.
+        `restore` creates a new cluster from the file.
 
-        * `overwrite=True` replaces a file that is there already. A symbolic link is followed.
-        * `on_progress` is called with the bytes copied so far, and the bytes in all.
-        * `timeout` is for the whole backup, an hour unless given.
+        * `overwrite=True` replaces an existing file. A symbolic link is followed.
+        * `on_progress` is called with the bytes copied so far and the total.
+        * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file appears under its name when it is complete and verified; until then it is called `path`.part. The
-        leader's disk needs room for one snapshot. If another node takes over the leadership meanwhile, or a chunk comes
-        damaged, the backup begins anew by itself.
+        The file is written as `path`.part and renamed when it is complete and verified. The leader needs disk space for
+        one snapshot. If the leader changes or a chunk is corrupt, the backup restarts automatically.
 
-        A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
-        for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
-        in all are an estimate until the last call of `on_progress`.
+        A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
+        for about one commit while the leaders freeze their states. The leaders need no disk space, and the total is an
+        estimate until the last call of `on_progress`.
 
-        Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
-        at the beginning, within the time that any call of the client may take, or if the whole takes too long.
+        Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
+        replies at the start within the client's default timeout, or if `timeout` expires.
         """
         return self._thread.call(
             self._inner.backup(path, overwrite=overwrite, on_progress=on_progress, timeout=timeout)

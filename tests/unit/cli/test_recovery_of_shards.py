@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from aegis_replication import LocalCluster, Sharding
-from aegis_replication._client.transactions.resolution import Settlements
+from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication._server.offline import recovering_shards
@@ -194,7 +194,7 @@ def test_a_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_on
             assert {row.copies for row in (await at_rest(cluster.client())).shards} == {("n1", "n2")}
             return await contents(cluster.client())
 
-    monkeypatch.setattr(Settlements, "add", lambda settlements, steps: None)
+    monkeypatch.setattr(TransactionResolver, "add", lambda resolver, steps: None)
     run(leave_locks())
 
     assert recover(aegis, "n1").json["removed"] == ["n2", "n3"]

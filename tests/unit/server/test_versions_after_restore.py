@@ -11,7 +11,7 @@ import pytest
 from test_backup_of_shards import machines_in, restore
 
 import aegis_replication as aegis
-from aegis_replication._client.transactions.resolution import Settlements
+from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._server.offline.recovering import recover_alone
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
@@ -87,7 +87,7 @@ def test_a_transaction_that_is_prepared_in_the_backup_keeps_its_versions(tmp_pat
             batch = db.batch()
             for key in SOME_KEYS:
                 batch.put(key, "prepared")
-            with patch.object(Settlements, "add"):
+            with patch.object(TransactionResolver, "add"):
                 await batch.commit()
                 await db.backup(tmp_path / "b")
             kept, lost = await versions(db), await write(db)

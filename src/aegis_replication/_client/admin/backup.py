@@ -25,7 +25,7 @@ BACKUP_SECONDS: Final = 3600.0
 """The default timeout of a whole backup."""
 
 OnBackup: TypeAlias = Callable[[int, int], None]
-"""Called with the bytes copied so far and the bytes in all. The first falls when the backup has to begin anew."""
+"""A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
 _TIMED_OUT: Final = "the backup timed out: give it more time (timeout)"
 _MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
@@ -34,7 +34,7 @@ _CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack
 
 
 class BackupClient:
-    """The part of a client that takes backups of a running cluster."""
+    """The backup method of Client."""
 
     timeout: float
     _exchange: Exchange
@@ -49,28 +49,27 @@ class BackupClient:
         on_progress: OnBackup | None = None,
         timeout: float = BACKUP_SECONDS,
     ) -> BackupHead:
-        """Write all data of the cluster to the file at `path`, and return what the file holds.
+        """Back up all data of the cluster to the file at `path`, and return the backup's header.
 
             head = await db.backup("orders.backup")
             print(head.cluster, head.snapshot_bytes)
 
-        The backup holds every write that was acknowledged before the call. Reads and writes go on meanwhile. `restore`
-        makes a new cluster of the file.
+        The backup contains every write acknowledged before the call. Reads and writes continue during the backup.
+        `restore` creates a new cluster from the file.
 
-        * `overwrite=True` replaces a file that is there already. A symbolic link is followed.
-        * `on_progress` is called with the bytes copied so far, and the bytes in all.
-        * `timeout` is for the whole backup, an hour unless given.
+        * `overwrite=True` replaces an existing file. A symbolic link is followed.
+        * `on_progress` is called with the bytes copied so far and the total.
+        * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file appears under its name when it is complete and verified; until then it is called `path`.part. The
-        leader's disk needs room for one snapshot. If another node takes over the leadership meanwhile, or a chunk comes
-        damaged, the backup begins anew by itself.
+        The file is written as `path`.part and renamed when it is complete and verified. The leader needs disk space for
+        one snapshot. If the leader changes or a chunk is corrupt, the backup restarts automatically.
 
-        A backup of a sharded cluster holds all shards as of one moment, so transactions are whole in it. Writes wait
-        for about one commit while the leaders freeze their states. That takes no room on their disks, and the bytes
-        in all are an estimate until the last call of `on_progress`.
+        A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
+        for about one commit while the leaders freeze their states. The leaders need no disk space, and the total is an
+        estimate until the last call of `on_progress`.
 
-        Raises StorageError if the file exists or can't be written; Unavailable or DeadlineExceeded if no leader answers
-        at the beginning, within the time that any call of the client may take, or if the whole takes too long.
+        Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
+        replies at the start within the client's default timeout, or if `timeout` expires.
         """
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
@@ -143,7 +142,7 @@ class BackupClient:
 
 
 def _decode_made(body: bytes) -> EntryId:
-    """Return the entry up to which the snapshot goes that the leader has made."""
+    """Decode the id of the last entry included in the leader's snapshot."""
     try:
         return EntryId(*_MADE.decode(body))
     except UNDECODABLE as error:

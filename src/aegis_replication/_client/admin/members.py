@@ -1,4 +1,4 @@
-"""The calls of a client that tell and change who the members of a cluster are. Each is safe to repeat."""
+"""The client's idempotent methods for listing and changing cluster membership."""
 
 import asyncio
 from collections.abc import Callable
@@ -40,22 +40,21 @@ from aegis_replication.transport.addresses import parse_address
 PAUSE_SECONDS: Final = 0.1  # between two questions whether a change is over, or may begin
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
-"""Called with the members as they are, about every 0.1 s while a change goes on."""
+"""A callback that receives the current members about every 0.1 s during a change."""
 
 
 class MembersClient:
-    """The part of a client that tells who the members of a cluster are, and adds, removes and replaces them.
+    """The membership methods of Client: list, add, remove and replace nodes.
 
     In a sharded cluster the members, their roles and the leader are those of the catalog's group.
 
-    One change is made at a time: a call waits until those before it are over. A call for something that is so already
-    changes nothing, so each may be repeated. Errors of changes:
+    Changes run one at a time, so a call waits for earlier changes to finish. They are idempotent, and may raise:
 
-    * `ChangeRefused`, in one of its forms `WouldLoseQuorum`, `LearnerLags`, `UnknownMember` and `MemberExists`: the
-      change can't be made as asked, and nothing was changed. The message says what to do.
-    * `ChangePending`: other changes went on until the call timed out. Nothing was changed.
-    * `OutcomeUnknown`, `DeadlineExceeded`: the change was begun, and may still come about.
-    * `Refused`: the node was added, but the leader doesn't let it connect. The message says why.
+    * `ChangeRefused` or its subclasses `WouldLoseQuorum`, `LearnerLags`, `UnknownMember` and `MemberExists`: the change
+      was rejected and had no effect. The message says what to do.
+    * `ChangePending`: other changes were in progress until the call timed out. Nothing was changed.
+    * `OutcomeUnknown`, `DeadlineExceeded`: the change has started and may still complete.
+    * `Refused`: the node was added, but the leader rejects its connection. The message says why.
     """
 
     timeout: float
@@ -97,7 +96,7 @@ class MembersClient:
         * `incarnation`: the number of its data directory, if known. A node with another directory is refused then.
         * `on_progress`: called with the members now and then while the call waits.
 
-        Raises DeadlineExceeded if the node hasn't caught up in time; it goes on by itself.
+        Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
         deadline = self._deadline(timeout)
         _check_address(address, node)
@@ -110,7 +109,7 @@ class MembersClient:
     async def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
 
-        With `joint=True` the change goes through a joint configuration, also where one step would do.
+        `joint=True` forces joint consensus even if a single-step change would suffice.
         """
         return await self._change(Promote(node), joint, timeout)
 
@@ -121,18 +120,18 @@ class MembersClient:
     async def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
-        A leader may remove itself: it hands its leadership over first. Raises WouldLoseQuorum if the voters that are
-        left could not elect a leader. `joint`: see `promote`. Raises ChangeRefused if the node runs, and can't pass on
-        changes of objects that only it has.
+        If `node` is the leader, it transfers leadership first. Raises WouldLoseQuorum if the remaining voters could not
+        elect a leader, and ChangeRefused if the node is running and can't replicate CRDT updates that only it has. For
+        `joint`, see `promote`.
         """
         deadline = self._deadline(timeout)
         await self._hand_over_objects(node, deadline)
         return decode_members(await self._administer(Jointly(Remove(node)) if joint else Remove(node), deadline))
 
     async def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
-        """Tell the members at which "host:port" the other nodes reach `node` from now on; return the members.
+        """Set the peer address of `node` to the "host:port" `address`, and return the members.
 
-        A node that moves does this by itself when it connects. It is needed only if it can reach no other node.
+        A node announces its new address when it connects, so this call is needed only if it can reach no peer.
         """
         _check_address(address, node)
         return await self._change(SetAddress(node, address), False, timeout)
@@ -163,10 +162,10 @@ class MembersClient:
         return await self._wait_for_role(new, "voter", deadline, on_progress, f"{new} was added to replace {old}")
 
     async def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
-        """Move leadership to the node `target`, and return the name of the leader afterwards.
+        """Transfer leadership to the node `target`, and return the name of the new leader.
 
-        Without `target` it goes to the most suitable other voter. Writes go on meanwhile. Raises ChangeRefused if the
-        node can't lead.
+        `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
+        ChangeRefused if the node can't become leader.
         """
         deadline = self._deadline(timeout)
         await self._administer(Transfer(target), deadline)
@@ -175,8 +174,8 @@ class MembersClient:
     async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
         """Switch leases on or off for the whole cluster, and return the members; their `lease_ms` is 0 when off.
 
-        With leases the leader answers reads without asking the other nodes. They are current then only while no node's
-        clock runs more than a tenth too fast or too slow.
+        With leases the leader serves reads without contacting the other nodes. Such reads are linearizable only while
+        every node's clock rate is accurate to within 10%.
         """
         if type(on) is not bool:
             raise InvalidArgument(f"on = {on!r}: give True or False")
@@ -185,12 +184,12 @@ class MembersClient:
     # --- how it is done ---
 
     def _deadline(self, timeout: float | None) -> float:
-        """Return when a call ends that begins now, by the event loop's clock."""
+        """Return the deadline, in event loop time, of a call that starts now."""
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         return asyncio.get_running_loop().time() + seconds
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
-        """Keep the objects of a node that is to go. Only `Client` knows objects."""
+        """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
 
     async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
         """Have the leader make a change of members, and return the members afterwards."""

@@ -37,7 +37,7 @@ from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX
 
 _REMIND_SECONDS: Final = KEPT_MS / 1000 / 6  # between two reminders to the nodes whose turn hasn't come
 _RETRY_SECONDS: Final = 0.2  # in which writes go on between two attempts
-_PASSING: Final = (Unavailable, DeadlineExceeded)
+_TRANSIENT_ERRORS: Final = (Unavailable, DeadlineExceeded)
 
 
 class ShardBackup:
@@ -70,7 +70,7 @@ class ShardBackup:
                 head = await self._freeze()
                 await self._copy(head)
                 break
-            except _PASSING as error:
+            except _TRANSIENT_ERRORS as error:
                 # A node that was lost during a long copy, or one split after another, doesn't use up the time.
                 if head is not None or 0 < shards < len(self._shards):
                     give_up_at = self._loop.time() + self._seconds
@@ -164,7 +164,7 @@ class ShardBackup:
             """Note one node's answer, or its refusal."""
             try:
                 answers[address] = await self._ask(address, request, result)
-            except _PASSING:
+            except _TRANSIENT_ERRORS:
                 pass
             except AegisError as error:
                 refusals.append(error)

@@ -1,4 +1,4 @@
-"""The calls of a client that define users, and give them tokens and roles."""
+"""The client's methods for managing users, tokens and roles."""
 
 import logging
 import secrets
@@ -20,10 +20,10 @@ log = logging.getLogger("aegis.client")
 
 
 class UsersClient(MembersClient):
-    """The part of a client that says who may do what. Until the first user is defined, everybody may do everything.
+    """The access control methods of Client. Access is unrestricted until the first user is defined.
 
-    When a change returns, it holds on all nodes that the leader reaches, also for open connections. Nodes that don't
-    have it yet are named in a warning of the logger "aegis.client". Errors of changes:
+    When a call returns, its change applies on all nodes that the leader reaches, including on open connections. The
+    logger "aegis.client" warns about nodes that don't have it yet. Changes may raise:
 
     * `ChangeRefused`: the user, token or role doesn't exist, or no admin would be left. Nothing was changed.
     * `PermissionDenied`: this client's user is no admin.
@@ -46,13 +46,13 @@ class UsersClient(MembersClient):
         token: str | bool = True,
         timeout: float | None = None,
     ) -> str:
-        """Define a user with a `role` on the keys that begin with `prefix`, and return its token. Keep that safe.
+        """Create a user with `role` on the keys that begin with `prefix`, and return the user's secret token.
 
             root = await db.add_user("root", "admin")  # from now on only users are admitted
             shop = await db.add_user("shop", "write", prefix="orders/")
 
-        The first user must be an admin without a prefix, and this client goes on as that user. `token` may be one of
-        your own, of 32 or more random characters; or False for a user with only a certificate, and "" is returned.
+        The first user must be an admin without a prefix, and this client then authenticates as that user. `token` may
+        be your own token of 32 or more random characters. `token=False` creates a certificate-only user and returns "".
         """
         if role is None and prefix:
             raise InvalidArgument("a prefix without a role: also give the role 'read', 'write' or 'admin'")
@@ -77,13 +77,13 @@ class UsersClient(MembersClient):
         await self._ask_access(rules.RemoveUser(name), self._deadline(timeout))
 
     async def add_token(self, user: str, *, timeout: float | None = None) -> str:
-        """Give a user one more token, and return it. The cluster keeps only its hash."""
+        """Create and return an additional token for a user. The cluster stores only its hash."""
         token = new_token()
         await self._ask_access(rules.AddToken(user, rules.digest_of(token.encode())), self._deadline(timeout))
         return token
 
     async def revoke_token(self, user: str, token_id: str, *, timeout: float | None = None) -> None:
-        """Make a user's token invalid. `token_id` is one of those that `users` lists."""
+        """Revoke a user's token. `users` lists the values for `token_id`."""
         await self._ask_access(rules.RevokeToken(user, token_id), self._deadline(timeout))
 
     async def grant_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
@@ -91,15 +91,15 @@ class UsersClient(MembersClient):
         await self._ask_access(rules.GrantRole(user, Role(role, text_key(prefix))), self._deadline(timeout))
 
     async def revoke_role(self, user: str, role: Level, *, prefix: Text = b"", timeout: float | None = None) -> None:
-        """Take from a user the role that was granted with exactly this prefix."""
+        """Revoke the role that was granted to a user with exactly this prefix."""
         await self._ask_access(rules.RevokeRole(user, Role(role, text_key(prefix))), self._deadline(timeout))
 
     async def remove_all_users(self, *, timeout: float | None = None) -> None:
-        """Remove all users, so that everybody may do everything again."""
+        """Remove all users, which disables access control."""
         await self._ask_access(rules.RemoveAllUsers(), self._deadline(timeout))
 
     def _log_in(self, token: str) -> None:
-        """Show `token` on all connections from now on."""
+        """Authenticate with `token` on all current and future connections."""
         self._login.change(token, [link for links in self._all_links for link in links.all()])
 
     async def _ask_access(self, change: rules.AccessChange | None, deadline: float) -> tuple[User, ...]:

@@ -91,15 +91,15 @@ class ObjectCalls:
 
     async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
         """Return the answer to a request that may be repeated anywhere."""
-        patience = ANSWER_SECONDS
+        attempt_seconds = ANSWER_SECONDS
 
         async def attempt(link: Link) -> Answer:
             """Ask once. After a timeout the next attempt waits longer: the work may take long on every node."""
-            nonlocal patience
+            nonlocal attempt_seconds
             try:
-                return await self._ask(what, request, deadline, link, patience)
+                return await self._ask(what, request, deadline, link, attempt_seconds)
             except DeadlineExceeded:
-                patience *= 2
+                attempt_seconds *= 2
                 raise
 
         return await self._at_some_node(what, node, deadline, attempt)
@@ -136,7 +136,7 @@ class ObjectCalls:
             raise Overloaded(f"{CALLS_MAX:,} calls wait in this client already: send again later")
         exchange = self._exchange
         refusal: AegisError | None = None
-        trouble: AegisError
+        last_error: AegisError
         failures = 0
         unfit: set[str] = set()
         self._count += 1
@@ -150,24 +150,24 @@ class ObjectCalls:
                     self.last_node = link.node
                     return answer
                 except Declined as error:
-                    trouble = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
+                    last_error = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
                     stays = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
                 except (Unavailable, DeadlineExceeded) as error:
-                    trouble, stays = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
+                    last_error, stays = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
                     self._addresses.pop(node or "", None)
                 except (IncompatibleVersion, Refused, ProtocolError) as error:
                     unfit.add(address)
                     self._addresses.pop(node or "", None)
                     if node is not None or unfit.issuperset(exchange.endpoints):
                         raise
-                    trouble, stays = error, False
+                    last_error, stays = error, False
                 if node is None and not stays:
                     self._leave(address)
                 failures += 1
                 if not await _pause(failures, deadline):
                     if unfit and (why := exchange.links.replacement):
                         raise Refused(f"{what}: {why}")
-                    raise refusal or trouble
+                    raise refusal or last_error
         finally:
             self._count -= 1
 
@@ -218,16 +218,21 @@ class ObjectCalls:
     # --- at one node ---
 
     async def _ask(
-        self, what: str, request: Changing | Reading, deadline: float, link: Link, patience: float = ANSWER_SECONDS
+        self,
+        what: str,
+        request: Changing | Reading,
+        deadline: float,
+        link: Link,
+        attempt_seconds: float = ANSWER_SECONDS,
     ) -> Answer:
         """Send a request once, and return its answer. Raises Declined, Unavailable, or the node's error."""
         exchange = self._exchange
         kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
-        seconds = _left(deadline, patience)
+        seconds = _left(deadline, attempt_seconds)
         if isinstance(request, Wait):  # the node has to answer well before the deadline
             waited = _left(deadline, 2 * request.wait_ms / 1000.0) / 2
             request = msgspec.structs.replace(request, wait_ms=int(1000.0 * waited))
-            seconds = _left(deadline, waited + patience)
+            seconds = _left(deadline, waited + attempt_seconds)
         call = exchange.new_call(None, kind, what, msgspec.msgpack.encode(request), seconds, is_internal=True)
         try:
             exchange.send(call, link, OWN_GROUP)
@@ -248,7 +253,7 @@ class ObjectCalls:
         if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_capacity):
             try:
                 async with asyncio.timeout_at(deadline), lane.entrance:
-                    await self._make_room(what, make(b"", 0, 0).name, lane, deadline, link)
+                    await self._wait_for_session(what, make(b"", 0, 0).name, lane, deadline, link)
             except TimeoutError:
                 raise Unavailable(f"{link.address} gave no answer in time; nothing was changed") from None
         session = lane.session
@@ -259,7 +264,7 @@ class ObjectCalls:
             session.on_answered(sequence)
             lane.answered.set()
 
-    async def _make_room(self, what: str, name: str, lane: _Lane, deadline: float, link: Link) -> None:
+    async def _wait_for_session(self, what: str, name: str, lane: _Lane, deadline: float, link: Link) -> None:
         """Return when the lane's session is open and has room. Raises Unavailable if the connection ends before."""
         while self._exchange.links.has(link):
             if not lane.session.is_open:

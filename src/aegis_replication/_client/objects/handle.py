@@ -1,4 +1,4 @@
-"""An object as its client sees it: the methods of a replicated type, carried out at a node."""
+"""ObjectHandle, the client's proxy for a replicated CRDT object."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
@@ -55,17 +55,17 @@ class ObjectHandle:
         return inner
 
     async def value(self, *, consistency: str | None = None, timeout: float | None = None) -> Any:
-        """Return the object's value; that of an empty one if it was never changed.
+        """Return the object's value, or its type's empty value if it was never updated.
 
-        The value shows all that this client has seen or written of the object. Raises NodeBehind if no node can show
-        that in time.
+        The value includes every update that this client has read or made. Raises NodeBehind if no node catches up in
+        time.
         """
         return await self._query("value", consistency=consistency, timeout=timeout)
 
     async def change(
         self, method: str, /, *args: Any, consistency: str | None = None, timeout: float | None = None, **kwargs: Any
     ) -> None:
-        """Call the changing method of this name, and return when the change is on the node's disk.
+        """Call the mutating method named `method`, and return when the update is durable on the node.
 
         Raises OutcomeUnknown if the node dies before it answers, and NotEverywhere if the change was made but hasn't
         reached as many nodes in time as `consistency` asks for.

@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
-from aegis_replication._client.rpc.timeouts import Patience
+from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import refusal
 from aegis_replication._core.protocol.management import Describe
@@ -46,10 +46,10 @@ revive the session after the cluster has forgotten it, and its sequences could b
 class Sender(Protocol):
     """Decides to which node its calls go, and sends them again if need be: the router of one group."""
 
-    patience: Patience  # measures how long its calls wait for answers
+    leader_timeout: LeaderTimeout  # measures how long its calls wait for answers
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """What went wrong last, for the error of a call that gets no answer."""
 
     def on_answered(self, now: float) -> None:
@@ -84,7 +84,7 @@ class Call:
         "kind",
         "link",
         "name",
-        "no_room",
+        "backpressure",
         "number",
         "on_unknown",
         "sender",
@@ -119,7 +119,7 @@ class Call:
         # Whether an earlier attempt may have been applied, or may still be.
         self.is_unsure = False
         # The last refusal if it was for want of room: a full disk, or too many calls that wait already.
-        self.no_room: AegisError | None = None
+        self.backpressure: AegisError | None = None
         # Of a write: called just before it ends with an unknown outcome, while it still has its sequence.
         self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
 
@@ -183,7 +183,7 @@ def describe(asked: Any) -> str:
 
 
 # Refusals after which a call is sent again: it had no effect, or its session makes it safe to repeat.
-_REPEATED = frozenset(
+_RETRIED_STATUSES = frozenset(
     (
         wire.NOT_LEADER,
         wire.OVERLOADED,
@@ -199,7 +199,7 @@ _REPEATED = frozenset(
 )
 
 
-_NO_ROOM: Final[Mapping[int, type[AegisError]]] = {wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
+_BACKPRESSURE_ERRORS: Final[Mapping[int, type[AegisError]]] = {wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
 
 
 def _failed(detail: Any) -> AegisError:
@@ -233,7 +233,7 @@ _ERRORS: dict[int, Callable[[Any], AegisError]] = {
 
 def final_error(status: int, body: bytes) -> AegisError | None:
     """Return the error that ends a call which was refused with `status`; None if the call is to be sent again."""
-    if status in _REPEATED:
+    if status in _RETRIED_STATUSES:
         return None
     make = _ERRORS.get(status)
     try:
@@ -243,12 +243,12 @@ def final_error(status: int, body: bytes) -> AegisError | None:
         return ProtocolError(f"malformed reply of status {status}: {error}")
 
 
-def no_room_error(status: int, body: bytes) -> AegisError | None:
+def backpressure_error(status: int, body: bytes) -> AegisError | None:
     """Return the error for a refusal for want of room; None for any other refusal.
 
     The call is sent again, and raises this error only if it times out before there is room.
     """
-    make = _NO_ROOM.get(status)
+    make = _BACKPRESSURE_ERRORS.get(status)
     return make(reply_text(body)) if make is not None else None
 
 
@@ -258,10 +258,10 @@ def unanswered(call: Call, why: str) -> AegisError:
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
         return DeadlineExceeded(f"{call.what}: {call.link.address} gave no answer: {why}")
-    if call.no_room is not None:
-        return type(call.no_room)(f"{call.what}: {why}; {call.no_room}")
-    trouble = "there was no connection to it yet" if call.sender is None else call.sender.trouble
-    return Unavailable(f"{call.what}: {why}; {trouble}")
+    if call.backpressure is not None:
+        return type(call.backpressure)(f"{call.what}: {why}; {call.backpressure}")
+    last_error = "there was no connection to it yet" if call.sender is None else call.sender.last_error
+    return Unavailable(f"{call.what}: {why}; {last_error}")
 
 
 UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)

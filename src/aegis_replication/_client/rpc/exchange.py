@@ -49,7 +49,7 @@ CHECK_SECONDS: Final = 0.5  # between two looks for silent nodes, while calls wa
 SILENT_SECONDS: Final = 1.0  # after which a node that owes an answer is asked for a sign of life ...
 LOST_SECONDS: Final = 2.0  # ... and after so many more its connection is given up
 
-_SIGN_OF_LIFE: Final = 0  # the request number of a question whose answer only shows that the node is alive
+_KEEPALIVE: Final = 0  # the request number of a question whose answer only shows that the node is alive
 
 
 class Exchange:
@@ -142,8 +142,8 @@ class Exchange:
             return
         call.link = link
         sender = call.sender
-        if sender is not None and not sender.patience.timed_call:
-            sender.patience.start_timing(call.number, self.loop.time())
+        if sender is not None and not sender.leader_timeout.timed_call:
+            sender.leader_timeout.start_timing(call.number, self.loop.time())
         body = generation + call.body if generation and kind.route == "machine" else call.body
         try:
             link.connection.send(wire.encode_request(call.kind, group, call.number, body))
@@ -212,8 +212,8 @@ class Exchange:
                     self.links.on_origin_notice(link, body)
                 continue  # it has ended, or was sent to another node since
             sender = call.sender
-            if sender is not None and number == sender.patience.timed_call:
-                sender.patience.end_timing(now)
+            if sender is not None and number == sender.leader_timeout.timed_call:
+                sender.leader_timeout.end_timing(now)
             if status != wire.OK:
                 self._on_refusal(call, link, status, body)
                 continue
@@ -221,7 +221,7 @@ class Exchange:
                 if sender is not answered:
                     answered = sender
                     sender.on_answered(now)
-                if call.no_room is not None:
+                if call.backpressure is not None:
                     sender.on_capacity()
             del calls[number]
             if call.session is not None:
@@ -361,7 +361,7 @@ class Exchange:
         if link.asked_at is None:
             if now - link.heard_at >= SILENT_SECONDS:
                 link.asked_at = now
-                link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _SIGN_OF_LIFE, b""))
+                link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
         elif now - link.asked_at >= LOST_SECONDS:
             self.links.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
 

@@ -20,7 +20,7 @@ from aegis_replication._client.rpc.calls import Sender, named_leader
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link, ignore_error
 from aegis_replication._client.rpc.locators import LEARN_SECONDS, Locator
-from aegis_replication._client.rpc.timeouts import PATIENCE_MIN_SECONDS, Patience
+from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS, LeaderTimeout
 from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
 
 HINTS_MAX: Final = 3  # followed one after another before all nodes are asked
@@ -48,8 +48,8 @@ class Leadership:
         "hints_followed",
         "is_watching",
         "leader",
-        "patience",
-        "trouble",
+        "leader_timeout",
+        "last_error",
     )
 
     def __init__(
@@ -67,8 +67,8 @@ class Leadership:
         self._on_successor = on_successor  # told the silent leader and the one that leads now
         self.leader: Link | None = None  # None: to be found
         self._term = 0  # of the leader, as it says; 0: it wasn't asked
-        self.patience = Patience()
-        self.trouble = "no node has answered yet"  # what went wrong last, for errors
+        self.leader_timeout = LeaderTimeout()
+        self.last_error = "no node has answered yet"  # what went wrong last, for errors
         self._hint: str | None = None  # address of the leader, as another node says
         self.hints_followed = 0  # since a call was last carried out
         self.is_watching = False  # whether `_check` is going to be called
@@ -86,7 +86,7 @@ class Leadership:
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Note whom a node names that doesn't lead. `body` is that of its refusal."""
         leader, address = named_leader(body)
-        self.trouble = f"{link.address} doesn't lead" + (
+        self.last_error = f"{link.address} doesn't lead" + (
             f", {leader} does" if leader else ", and knows nobody who does"
         )
         if address and address != link.address and self.leader in (None, link):
@@ -111,7 +111,7 @@ class Leadership:
             self._locator.on_missed()
             return False
         self.leader, self._term = link, term
-        self.patience.timed_call = 0
+        self.leader_timeout.timed_call = 0
         return True
 
     async def _follow_hint(self) -> Link | None:
@@ -122,7 +122,7 @@ class Leadership:
         try:
             return await self._exchange.links.get(hint, ASK_SECONDS)
         except (Unavailable, Refused, ProtocolError) as error:
-            self.trouble = str(error)
+            self.last_error = str(error)
             return None
 
     async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
@@ -146,13 +146,13 @@ class Leadership:
                         continue
                     if link is not None:
                         return link, term
-                    said = [max([*said, self.trouble], key=len)]  # with a reason, if one of them gave any
+                    said = [max([*said, self.last_error], key=len)]  # with a reason, if one of them gave any
                     seconds = ANSWER_FIRST_SECONDS * 2 ** min(failures, 10)
         finally:
             for task in asking:
                 task.cancel()
                 ignore_error(task)
-        self.trouble = "; ".join([*said, *map(str, errors)]) or self.trouble
+        self.last_error = "; ".join([*said, *map(str, errors)]) or self.last_error
         if len(errors) == len(asking) and all(isinstance(error, Refused | ProtocolError) for error in errors):
             raise errors[0]
         return None, 0
@@ -162,7 +162,7 @@ class Leadership:
         link, claim = await self._locator.ask(address)
         if claim.is_leader:
             return link, claim.term
-        self.trouble = f"{address} {claim.text}"
+        self.last_error = f"{address} {claim.text}"
         if claim.leader_address and claim.leader_address not in candidates:
             self._hint = claim.leader_address
         return None, 0
@@ -175,7 +175,7 @@ class Leadership:
         self._learn_due = min(self._learn_due, now + LEARN_SECONDS)
         if self.leader is not None:
             self._learn_addresses(self.leader, now)
-        self._check_at(now + self.patience.seconds)
+        self._check_at(now + self.leader_timeout.seconds)
 
     def _check_at(self, due: float) -> None:
         """Have `_check` called at `due`."""
@@ -184,23 +184,23 @@ class Leadership:
 
     def _check(self) -> None:
         """Start the search for a successor if the leader has owed an answer for too long."""
-        exchange, leader, patience = self._exchange, self.leader, self.patience
-        if patience.timed_call not in exchange.calls:
-            patience.timed_call = 0  # the call has ended without an answer
+        exchange, leader, leader_timeout = self._exchange, self.leader, self.leader_timeout
+        if leader_timeout.timed_call not in exchange.calls:
+            leader_timeout.timed_call = 0  # the call has ended without an answer
         now = exchange.loop.time()
-        if exchange.calls and leader is not None and now < leader.heard_at + patience.seconds:
+        if exchange.calls and leader is not None and now < leader.heard_at + leader_timeout.seconds:
             self._learn_addresses(leader, now)
-            self._check_at(leader.heard_at + patience.seconds)  # spares each busy shard a walk through all calls
+            self._check_at(leader.heard_at + leader_timeout.seconds)  # spares each busy shard a walk through all calls
             return
         if not exchange.has_calls(self._sender):
             self.is_watching = False
             return
-        due = now + PATIENCE_MIN_SECONDS
+        due = now + LEADER_TIMEOUT_MIN_SECONDS
         if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
             self._learn_addresses(leader, now)
-            due = max(leader.heard_at, oldest.begun_at) + patience.seconds
+            due = max(leader.heard_at, oldest.begun_at) + leader_timeout.seconds
             if due <= now:
-                due = now + patience.seconds
+                due = now + leader_timeout.seconds
                 if self._successor_search is None or self._successor_search.done():
                     self._successor_search = exchange.spawn(self._find_successor(leader))
         self._check_at(due)
@@ -234,7 +234,7 @@ class Leadership:
         """Take `successor` for the leader, unless another than the silent `leader` was found meanwhile."""
         self._term = term
         if self.leader is leader and self._exchange.links.has(successor):
-            self.trouble = f"{leader.address} was silent, and {successor.address} leads"
+            self.last_error = f"{leader.address} was silent, and {successor.address} leads"
             self.leader = successor
             self._on_successor(leader, successor)
 

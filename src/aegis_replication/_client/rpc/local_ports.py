@@ -95,9 +95,9 @@ class _CrossingConnection:
             return
         self._waiting.append(packet)
         if len(self._waiting) == 1:
-            self._near_loop.call_soon(self._hand_over)
+            self._near_loop.call_soon(self._flush)
 
-    def _hand_over(self) -> None:
+    def _flush(self) -> None:
         """Pass the packets of this turn to the node's loop."""
         packets, self._waiting = self._waiting, []
         if packets and not self._is_closed:
@@ -113,7 +113,7 @@ class _CrossingConnection:
     def close(self) -> None:
         """End the connection, as `ClientConnection.close` does."""
         if not self._is_closed:
-            self._hand_over()
+            self._flush()
             self._is_closed = True
             self._call_far(self._close_far)
 

@@ -73,7 +73,7 @@ class Replicas:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         body = locator.generation + wire.encode_read(staleness_ms, query)
-        trouble, attempts, was_sent = "no node has answered yet", 0, False
+        last_error, attempts, was_sent = "no node has answered yet", 0, False
         refusing: set[str] = set()
         while (left := deadline - loop.time()) > 0:
             if self._refusal is not None:
@@ -92,23 +92,23 @@ class Replicas:
                 refusing.add(address)
                 if at is not None or refusing.issuperset(locator.candidates(0)):
                     raise
-                trouble = str(error)
+                last_error = str(error)
             except AegisError as error:
-                trouble = str(error)
+                last_error = str(error)
             else:
                 if status == wire.OK:
                     return answer
                 error_ = ShardSplit(what, locator.group) if status == wire.OUTDATED else final_error(status, answer)
                 if error_ is not None:
                     raise error_
-                trouble = address + (_REFUSALS.get(status) or f": {reply_text(answer)}")
+                last_error = address + (_REFUSALS.get(status) or f": {reply_text(answer)}")
             self._leave(locator, address, attempts)
             attempts += 1
             pause = PAUSE_SECONDS * min(attempts, 8) * self._random.uniform(0.5, 1.0)
             await asyncio.sleep(min(pause, max(deadline - loop.time(), 0.0)))
         if refusing and (why := self.links.replacement):
             raise Refused(f"{what}: {why}")
-        text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{trouble}"
+        text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{last_error}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
     def _choose(self, locator: Locator) -> str:

@@ -5,16 +5,16 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-from aegis_replication._client.rpc.calls import Call, ShardSplit, no_room_error, refused, reply_text
+from aegis_replication._client.rpc.calls import Call, ShardSplit, backpressure_error, refused, reply_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.locators import Locator
-from aegis_replication._client.rpc.timeouts import pause_seconds
+from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import ProtocolError, Refused
 
-CROWDED_SECONDS: Final = 1.0  # since a call found no room: until then an answer to another is no reason to hurry
+BACKPRESSURE_SECONDS: Final = 1.0  # since a call found no room: until then an answer to another is no reason to hurry
 
 # Refused for want of room, calls go out again little by little: so many bytes at first, until one of them is accepted,
 # and a large one no sooner than this rate allows. Sent all at once, they would take the leader's time for nothing.
@@ -42,19 +42,19 @@ class Router:
         self._random = random
         self._on_session_expired = on_session_expired  # told a write whose session the cluster has forgotten
         self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
-        self.patience = self._leadership.patience
+        self.leader_timeout = self._leadership.leader_timeout
         self._waiting: list[Call] = []  # to be sent as soon as there is a leader, and no pause
         self._search: asyncio.Task[None] | None = None  # for a leader
         self._pause: asyncio.TimerHandle | None = None
         self._failures = 0  # pauses made since the last answer, or in all of a time when many calls find no room
-        self._crowded_until = 0.0
+        self._backpressure_until = 0.0
         self._is_probing = False  # calls found no room, and none of them has been accepted since
         exchange.senders.append(self)
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """What went wrong last, for the error of a call that gets no answer."""
-        return self._locator.label + self._leadership.trouble
+        return self._locator.label + self._leadership.last_error
 
     def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
         """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
@@ -77,7 +77,7 @@ class Router:
     def on_answered(self, now: float) -> None:
         """Begin with the shortest pause again, unless many calls find no room."""
         self._leadership.hints_followed = 0
-        if now >= self._crowded_until:
+        if now >= self._backpressure_until:
             self._failures = 0
 
     def on_capacity(self) -> None:
@@ -97,7 +97,7 @@ class Router:
             self._leave(link)
         elif status == wire.MOVED:  # the session has moved with the shard, so the call keeps its place in it
             self._waiting.append(call)
-            self._leadership.trouble = f"{link.address} says that it has moved"
+            self._leadership.last_error = f"{link.address} says that it has moved"
             self._locator.on_missed()
             self._start_pause()
             self._leave(link)
@@ -106,13 +106,13 @@ class Router:
         elif status == wire.UNKNOWN:
             call.is_unsure = True
             self._waiting.append(call)
-            self._leadership.trouble = f"{link.address}: {reply_text(body)}"
+            self._leadership.last_error = f"{link.address}: {reply_text(body)}"
             self._leave(link)
         else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
-            self._leadership.trouble = f"{link.address}: {reply_text(body)}"
-            call.no_room = no_room_error(status, body)
-            if call.no_room is not None:
-                self._crowded_until = link.heard_at + CROWDED_SECONDS
+            self._leadership.last_error = f"{link.address}: {reply_text(body)}"
+            call.backpressure = backpressure_error(status, body)
+            if call.backpressure is not None:
+                self._backpressure_until = link.heard_at + BACKPRESSURE_SECONDS
                 self._is_probing = True
             call.encode_again()
             self._waiting.append(call)
@@ -120,7 +120,7 @@ class Router:
 
     def on_lost(self, link: Link, reason: str) -> None:
         """Send again what was on its way by a connection that has ended."""
-        self._leadership.trouble = reason
+        self._leadership.last_error = reason
         self._waiting += self._exchange.recall(link, self)
         self._leave(link)
 
@@ -176,7 +176,7 @@ class Router:
                 return
             if not self._leadership.has_hint:
                 self._leadership.hints_followed = 0
-                await asyncio.sleep(self._next_pause_seconds())
+                await asyncio.sleep(self._next_backoff_seconds())
             self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
 
     # --- pauses ---
@@ -184,7 +184,7 @@ class Router:
     def _start_pause(self) -> None:
         """Keep the calls that wait for a moment, unless a pause is on."""
         if self._pause is None and not self._exchange.is_closed:
-            seconds = self._next_pause_seconds()
+            seconds = self._next_backoff_seconds()
             if self._is_probing and self._waiting:
                 size_bytes = len(self._waiting[0].body)
                 seconds = max(seconds, min(size_bytes / PROBE_BYTES_PER_SECOND, PAUSE_LARGE_MAX_SECONDS))
@@ -196,10 +196,10 @@ class Router:
         if self._waiting:
             self._send_waiting()
 
-    def _next_pause_seconds(self) -> float:
+    def _next_backoff_seconds(self) -> float:
         """Return a longer pause each time until an answer comes."""
         self._failures += 1
-        return pause_seconds(self._failures, self._random)
+        return backoff_seconds(self._failures, self._random)
 
     # --- the end ---
 

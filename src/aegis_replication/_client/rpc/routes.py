@@ -12,7 +12,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import Call, Declined, why_leaderless
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link, ignore_error
-from aegis_replication._client.rpc.timeouts import Patience, pause_seconds
+from aegis_replication._client.rpc.timeouts import LeaderTimeout, backoff_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Routes, decode_routes
 from aegis_replication.errors import AegisError, ProtocolError, Refused, Unavailable
@@ -37,8 +37,8 @@ class RouteTable:
         self._fetching: asyncio.Task[None] | None = None
         self._fetched_at = -inf
         self._is_status_due = True  # a node's status has the cluster's default level, which a restart may change
-        self.trouble = "no node has answered yet"
-        self.patience = Patience()
+        self.last_error = "no node has answered yet"
+        self.leader_timeout = LeaderTimeout()
         exchange.senders.append(self)
 
     async def fetch(self, asked: Any, timeout: float) -> float:
@@ -82,7 +82,7 @@ class RouteTable:
             if not self._waiting:
                 return
             failures += 1
-            await asyncio.sleep(pause_seconds(failures, self._random))
+            await asyncio.sleep(backoff_seconds(failures, self._random))
         waiting, self._waiting = self._waiting, []
         for call in waiting:
             exchange.end(call)
@@ -125,7 +125,7 @@ class RouteTable:
                         task.result()
                     except AegisError as error:
                         errors.append(error)
-                        self.trouble = "; ".join(map(str, errors))
+                        self.last_error = "; ".join(map(str, errors))
                     else:
                         return []
         finally:

@@ -13,7 +13,7 @@ from aegis_replication.errors import AegisError
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """What one node says of itself, or why it gave no answer. Returned by `Client.status`."""
+    """A node's status report, or the error that prevented it. Returned by `Client.status`."""
 
     address: str  # at which the node was asked
     report: dict[str, Any] = {}  # all that the node says, as `aegis status -o json` prints it; empty after an error

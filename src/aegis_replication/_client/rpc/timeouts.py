@@ -3,20 +3,20 @@
 from random import Random
 from typing import Final
 
-PATIENCE_MIN_SECONDS: Final = 0.1  # below the shortest usual election: asked sooner, no node knows anything new
-PATIENCE_MAX_SECONDS: Final = 1.0
+LEADER_TIMEOUT_MIN_SECONDS: Final = 0.1  # below the shortest usual election: asked sooner, no node knows anything new
+LEADER_TIMEOUT_MAX_SECONDS: Final = 1.0
 
 PAUSE_FIRST_SECONDS: Final = 0.02
 PAUSE_MAX_SECONDS: Final = 0.25
 
 
-def pause_seconds(failures: int, random: Random) -> float:
+def backoff_seconds(failures: int, random: Random) -> float:
     """Return a pause that is longer after more `failures`, drawn so that clients don't come in step."""
     longest: float = min(PAUSE_MAX_SECONDS, PAUSE_FIRST_SECONDS * 2 ** min(failures, 10))
     return longest * random.uniform(0.5, 1.0)
 
 
-class Patience:
+class LeaderTimeout:
     """Measures how long one group's leader takes to answer, one call at a time.
 
     Computed as TCP computes its retransmission timeout (RFC 6298): the mean time of an answer plus four deviations. So
@@ -47,4 +47,4 @@ class Patience:
     @property
     def seconds(self) -> float:
         """Silence after which another leader is looked for: 0.1 to 1 s."""
-        return min(PATIENCE_MAX_SECONDS, max(PATIENCE_MIN_SECONDS, self._mean + 4 * self._deviation))
+        return min(LEADER_TIMEOUT_MAX_SECONDS, max(LEADER_TIMEOUT_MIN_SECONDS, self._mean + 4 * self._deviation))

@@ -60,7 +60,7 @@ class Shards:
         """Return the id of the shard that holds `key`."""
         return self._layouts.newest().id_of(key)
 
-    async def _following(self, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float) -> Result:
+    async def _retry_on_split(self, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float) -> Result:
         """Return the result of the first attempt that meets no split. Each gets a layout and the seconds left."""
         layout, deadline = self._layouts.newest(), _deadline(seconds)
         while True:
@@ -91,11 +91,11 @@ class Shards:
             items = {shard: iter(part) for shard, part in found.items()}
             return [next(items[shard]) for shard in owners]
 
-        return await self._following(attempt, seconds)
+        return await self._retry_on_split(attempt, seconds)
 
     def read(self, query: Get | Range | Count, reading: Reading | None, seconds: float) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that reads a key, the first page of a range, or the number of its keys."""
-        return self._following(partial(_read, query, reading), seconds)
+        return self._retry_on_split(partial(_read, query, reading), seconds)
 
     async def scan(self, query: Range, reading: Reading | None, seconds: float) -> AsyncIterator[list[KeyValue]]:
         """Yield a whole range in parts of about `query.limit` items, each within `seconds`."""
@@ -117,10 +117,10 @@ class Shards:
     def write(self, command: Command, consistency: str | None, seconds: float, name: str) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that carries out `command`."""
         if isinstance(command, DeleteRange):
-            return self._following(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
+            return self._retry_on_split(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
         if isinstance(command, Batch):
-            return self._following(partial(self._write_batch, command, consistency, name), seconds)
-        return self._following(
+            return self._retry_on_split(partial(self._write_batch, command, consistency, name), seconds)
+        return self._retry_on_split(
             lambda layout, left: layout.groups[layout.owner_of(command)].write(command, consistency, left, name),
             seconds,
         )
@@ -159,7 +159,7 @@ class Shards:
         except ShardSplit as split:
             await self._after(split, layout, deadline)
         again = partial(self._delete_range, command, layout.map[shard], consistency)
-        return await self._following(again, seconds_until(deadline))
+        return await self._retry_on_split(again, seconds_until(deadline))
 
     async def _delete(
         self, layout: Layout, parts: Mapping[GroupId, DeleteRange], consistency: str | None, deadline: float
@@ -193,7 +193,7 @@ class Shards:
 
     async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
         """Return the unsettled transactions of all shards, or `only` one."""
-        return await self._following(lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
+        return await self._retry_on_split(lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
 
     async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
         """Settle a transaction now, and return whether it is committed; None if it was settled already."""
@@ -206,11 +206,11 @@ class Shards:
         shards = found.transactions[0].shards
         if unknown := {primary_of(transaction), *shards} - self._layouts.groups.keys():
             raise Unavailable(f"resolve transaction: shard {min(unknown)} is new, and isn't known yet: try again")
-        return await self._commits.settlements.resolve(transaction, shards, deadline)
+        return await self._commits.resolver.resolve(transaction, shards, deadline)
 
     async def close(self) -> None:
         """Release the locks of this client's last transactions."""
-        await self._commits.settlements.close()
+        await self._commits.resolver.close()
 
 
 async def _read(query: Get | Range | Count, reading: Reading | None, layout: Layout, seconds: float) -> Any:

@@ -12,7 +12,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.writer import Reservation, ReservationLost
-from aegis_replication._client.transactions.resolution import Settlements
+from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.transactions.commands import Commit, Prepare, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, Part
 from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Overloaded, Settled, Unavailable
@@ -27,12 +27,12 @@ _VOTE: Final = msgspec.msgpack.Decoder(Vote)
 class Commits:
     """The two-phase commits of one client. Errors call a commit `name`; deadlines are times of the event loop."""
 
-    __slots__ = ("_room", "settlements")
+    __slots__ = ("_slots", "resolver")
 
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
         """`groups` has all shards known so far. Settling names no keys, so any generation will do for it."""
-        self._room = asyncio.Semaphore(COMMITS_MAX)
-        self.settlements = Settlements(groups)
+        self._slots = asyncio.Semaphore(COMMITS_MAX)
+        self.resolver = TransactionResolver(groups)
 
     async def commit(
         self,
@@ -47,30 +47,30 @@ class Commits:
         `groups` have the generations by which the parts were made. Raises ShardSplit, without effect, if one is over.
         """
         coordinator = Coordinator(parts)
-        await self._wait_for_room(deadline, name)
+        await self._acquire_slot(deadline, name)
         try:
             while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
                 if asyncio.get_running_loop().time() >= deadline:
                     raise Unavailable(f"{name}: timed out behind other transactions, and wrote nothing: try again")
         finally:
-            self._room.release()
+            self._slots.release()
         if result and groups[coordinator.anchor].is_level_all(consistency):
             try:
-                await self.settlements.complete(coordinator.end(), deadline)
+                await self.resolver.complete(coordinator.end(), deadline)
             except AegisError as error:
                 raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
             for shard in parts:
                 await groups[shard].wait_shown(name, deadline)
         return result
 
-    async def _wait_for_room(self, deadline: float, name: str) -> None:
+    async def _acquire_slot(self, deadline: float, name: str) -> None:
         """Take one of the places for commits. Raises Overloaded if none gets free in time."""
-        if not self._room.locked():
-            await self._room.acquire()
+        if not self._slots.locked():
+            await self._slots.acquire()
             return
         try:
             async with asyncio.timeout_at(deadline):
-                await self._room.acquire()
+                await self._slots.acquire()
         except TimeoutError:
             raise Overloaded(f"{name}: timed out behind other commits of this client: send fewer at a time") from None
 
@@ -92,7 +92,7 @@ class Commits:
             except OutcomeUnknown as error:
                 raise _of_whole_batch(error, coordinator) from None
             finally:
-                self.settlements.add(coordinator.end())
+                self.resolver.add(coordinator.end())
         return coordinator.result()
 
     async def _prepare(

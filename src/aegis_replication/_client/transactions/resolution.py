@@ -22,7 +22,7 @@ FORGET_SECONDS: Final = 0.2  # for which Forget steps gather: a record is in nob
 CLOSE_SECONDS: Final = 0.5  # for which a client that closes goes on settling
 
 
-class Settlements:
+class TransactionResolver:
     """Sends settling steps and those that follow from them, many in one command."""
 
     __slots__ = ("_groups", "_later", "_sent", "_soon")

@@ -1,4 +1,4 @@
-"""Transactions: reads, then writes that are carried out together if everything that was read is as it was."""
+"""Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
 from collections.abc import Iterable
@@ -60,21 +60,21 @@ class Write(Protocol):
 
 
 class Transaction:
-    """Reads and writes of keys that happen at one point in time, or not at all. `db.transaction()` makes one.
+    """An optimistic, serializable transaction over keys. Create one with `db.transaction()`.
 
         async with db.transaction() as tx:
             if await tx.increment("stock", -1) < 0:
                 raise LookupError("sold out")
             await tx.put("order/17", "teapot")
 
-    The transaction is committed at the end of its block. If the block raises, nothing is written. Reads ask the cluster
-    at once, and give the same again when repeated. Writes wait until the commit; reads of this transaction see them.
-    The commit raises Conflict, and nothing is written, if somebody else has changed a key that was read.
+    The transaction commits at the end of its block. If the block raises, nothing is written. Reads go to the cluster
+    immediately and are repeatable. Writes are buffered until the commit and are visible to the transaction's own reads.
+    If another writer changed a key that was read, the commit writes nothing and raises Conflict.
 
-    A block that reads several keys one by one may see one from before and another from after somebody else's
-    transaction. It can't commit then, but its code runs on with both: read keys that must fit together by one
-    `get_many`. A transaction may read and write 10,000 keys; one more raises LimitExceeded. In a sharded cluster they
-    may be in any shards, but only those of one shard are read at one moment.
+    Separate reads may see inconsistent values, from before and after another transaction. The commit then fails, but
+    the block's code still runs with those values, so read related keys with one `get_many`. Reading and writing more
+    than 10,000 keys raises LimitExceeded. The keys may be in any shards, but a read is a consistent snapshot only
+    within one shard.
     """
 
     __slots__ = (
@@ -107,7 +107,7 @@ class Transaction:
 
     @property
     def state(self) -> TransactionState:
-        """How far the transaction is, such as PREPARING until its commit, or COMMITTED."""
+        """The current state of the transaction, such as PREPARING (before the commit) or COMMITTED."""
         return self._state
 
     # --- reads ---
@@ -122,13 +122,13 @@ class Transaction:
     async def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
-        Those that this transaction had not read before are of one moment if they fit one shard's reply (1 MiB).
+        Keys read for the first time form a consistent snapshot if they fit one shard's reply (1 MiB).
         """
         self._require_open()
         names = [text_key(key) for key in several("keys", keys)]
         missing = [*dict.fromkeys(name for name in names if name not in self._read and name not in self._written)]
         if missing:
-            self._require_room(len(missing))
+            self._require_capacity(len(missing))
             attempt = self._tries
             try:
                 found = await self._get_many(missing, READINGS[QUORUM], self._time_left(), name=READ)
@@ -151,11 +151,11 @@ class Transaction:
     # --- writes ---
 
     async def put(self, key: Text, value: Text) -> None:
-        """Set `key` to `value` at the end of the transaction."""
+        """Set `key` to `value` when the transaction commits."""
         self._write(text_key(key), value_bytes(value))
 
     async def delete(self, key: Text) -> None:
-        """Remove `key` at the end of the transaction."""
+        """Remove `key` when the transaction commits."""
         self._write(text_key(key), None)
 
     async def cas(
@@ -199,16 +199,16 @@ class Transaction:
         """Keep a write until the commit; None removes the key."""
         self._require_open()
         if name not in self._written:
-            self._require_room(1)
+            self._require_capacity(1)
         self._written[name] = value
 
     # --- its end ---
 
     async def commit(self) -> None:
-        """Carry out all writes if no key that was read has changed since. The end of the block does this by itself.
+        """Apply all writes atomically. Leaving the transaction's block calls this method.
 
-        Raises Conflict if one has; nothing was written then. Raises OutcomeUnknown when no answer came in time: the
-        writes may have been, or may still be, carried out.
+        If a key that was read has changed, nothing is written and Conflict is raised. If no reply arrives in time,
+        OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._require_open()
         if not self._written and len(self._read) <= 1:  # a single read is of one moment by itself
@@ -216,7 +216,7 @@ class Transaction:
             return
         self._state = TransactionState.COMMITTING
         try:
-            await self._carry_out()
+            await self._submit()
         except NotEverywhere:  # every voter was asked for, a majority has it
             self._state = TransactionState.COMMITTED
             raise
@@ -228,7 +228,7 @@ class Transaction:
             raise
         self._state = TransactionState.COMMITTED
 
-    async def _carry_out(self) -> None:
+    async def _submit(self) -> None:
         """Send the writes, with what was read as their condition."""
         if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
             raise DeadlineExceeded(
@@ -290,7 +290,7 @@ class Transaction:
             return False
         self._written.clear()
         try:
-            await self._carry_out()
+            await self._submit()
         except Conflict:
             return True
         except AegisError:
@@ -315,7 +315,7 @@ class Transaction:
         if self._state is not TransactionState.PREPARING:
             raise TransactionEnded(self._state.value)
 
-    def _require_room(self, more: int) -> None:
+    def _require_capacity(self, more: int) -> None:
         """Raise LimitExceeded if `more` keys are too many for one commit."""
         count = len(self._read) + len(self._written) + more
         if count > OPERATIONS_PER_BATCH_MAX:

@@ -356,14 +356,14 @@ def test_a_reply_to_no_request_is_a_sign_of_life_and_nothing_else() -> None:
         cluster = FakeCluster("a")
         db = cluster.client()
         await db.put("k", "v")
-        patience = db._router.patience.seconds
+        leader_timeout = db._router.leader_timeout.seconds
         await asyncio.sleep(30.0)
 
         connection = cluster.nodes["a"].connections[0]
         connection.answer(Request(wire.PING, 0, 0, b""), (wire.OK, None))
         await asyncio.sleep(0.1)
 
-        assert db._router.patience.seconds == patience
+        assert db._router.leader_timeout.seconds == leader_timeout
         assert await db.put("k", "v") == 2
 
     run(story())

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
-from aegis_replication._client.rpc.timeouts import PATIENCE_MAX_SECONDS, PATIENCE_MIN_SECONDS, Patience
+from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MAX_SECONDS, LEADER_TIMEOUT_MIN_SECONDS, LeaderTimeout
 from tests.support.fake_nodes import Connection, FakeCluster
 from tests.support.virtual_time import run
 
@@ -105,7 +105,7 @@ def test_a_node_that_still_believes_in_an_earlier_term_is_not_followed() -> None
 
 
 def test_a_leader_that_is_slow_to_all_is_left_in_peace() -> None:
-    """Patience adapts: once answers are known to take long, they are waited for before any other node is asked."""
+    """Once answers are known to take long, they are waited for before any other node is asked."""
 
     async def story() -> None:
         def slowly(connection: Connection, request: Any, answer: Any) -> Any:
@@ -192,17 +192,17 @@ def test_a_stopped_node_does_not_hold_up_a_client_that_looks_for_the_leader() ->
 
 
 def test_patience_follows_the_usual_time_of_an_answer_within_its_bounds() -> None:
-    patience = Patience()
-    waits = [patience.seconds]
+    leader_timeout = LeaderTimeout()
+    waits = [leader_timeout.seconds]
 
     for number in range(1, 31):
-        patience.start_timing(number, 0.0)
-        patience.end_timing(0.2 if number % 2 else 0.1)
-    waits.append(patience.seconds)
-    patience.start_timing(31, 0.0)
-    patience.end_timing(60.0)
-    waits.append(patience.seconds)
+        leader_timeout.start_timing(number, 0.0)
+        leader_timeout.end_timing(0.2 if number % 2 else 0.1)
+    waits.append(leader_timeout.seconds)
+    leader_timeout.start_timing(31, 0.0)
+    leader_timeout.end_timing(60.0)
+    waits.append(leader_timeout.seconds)
 
-    assert waits[0] == PATIENCE_MIN_SECONDS
+    assert waits[0] == LEADER_TIMEOUT_MIN_SECONDS
     assert 0.2 < waits[1] < 0.6
-    assert waits[2] == PATIENCE_MAX_SECONDS
+    assert waits[2] == LEADER_TIMEOUT_MAX_SECONDS

@@ -100,7 +100,7 @@ def run_again_after_silence(restart_after: Callable[..., Any]) -> Callable[..., 
 
 @pytest.mark.parametrize(
     ("method", "mistake"),
-    [("_carry_out", trust_absent_keys), ("restart_after", run_again_after_silence)],
+    [("_submit", trust_absent_keys), ("restart_after", run_again_after_silence)],
     ids=["a key read as absent isn't checked", "work runs again although it may have counted"],
 )
 def test_known_mistakes_break_the_law(method: str, mistake: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -545,7 +545,7 @@ def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> N
         except OutcomeUnknown:
             raise Conflict(b"unknown") from None
 
-    with around(Transaction, "_carry_out", mistake).applied(), pytest.raises(Conflict, match="unknown"):
+    with around(Transaction, "_submit", mistake).applied(), pytest.raises(Conflict, match="unknown"):
         test_work_runs_again_only_after_a_certain_conflict()
 
 
@@ -554,5 +554,5 @@ async def test_the_mutant_that_checks_no_absent_key_is_found(aegis_cluster: Loca
         tx._read = {key: item for key, item in tx._read.items() if item is not None}
         await carry_out(tx)
 
-    with around(Transaction, "_carry_out", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
+    with around(Transaction, "_submit", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
         await test_a_key_that_came_meanwhile_is_a_conflict(aegis_cluster)
