@@ -17,7 +17,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from aegis_replication.simulation import MUTANTS, Report, run, run_many
-from aegis_replication.simulation.run import COUNTED
+from aegis_replication.simulation.replication import COUNTED
 
 FOLDER = Path(__file__).parents[1] / "tests" / "simulation"
 TABLE = FOLDER / "found_by.json"

@@ -15,7 +15,8 @@ import msgspec
 import pytest
 
 from aegis_replication.simulation import Cluster, Report, run
-from aegis_replication.simulation.run import COUNTED, combine
+from aegis_replication.simulation.replication import COUNTED
+from aegis_replication.simulation.report import combine
 from tests.support.variants import long
 
 # One process plays them all in one test: the guard against hangs is not to strike on a busy machine.

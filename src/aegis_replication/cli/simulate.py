@@ -14,13 +14,16 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants import MUTANTS
 from aegis_replication.simulation.recording import load_recording, save_recording
 from aegis_replication.simulation.recording import replay as play_again
-from aegis_replication.simulation.run import Report, Violation, run_many
+from aegis_replication.simulation.report import Report, Violation
+from aegis_replication.simulation.run import run_many
+from aegis_replication.simulation.scenarios import SCENARIOS
 
 app = App(
     name="simulate",
     help_epilogue=examples(
         "aegis simulate --seeds 500",
         "aegis simulate --seed 7 -o json",
+        "aegis simulate --scenario list",
         "aegis simulate --shards 8 --seeds 200",
         "aegis simulate --transactions --seeds 300",
         "aegis simulate --crdt --seeds 300",
@@ -41,6 +44,7 @@ def simulate(
     seeds: int | None = None,
     seed: int | None = None,
     first_seed: int = 0,
+    scenario: str | None = None,
     shards: int | None = None,
     transactions: Annotated[bool, Parameter(negative=())] = False,
     crdt: Annotated[bool, Parameter(negative=())] = False,
@@ -63,8 +67,10 @@ def simulate(
         One run with this seed.
     first_seed
         Where the seeds of --seeds begin.
+    scenario
+        The kind of run; "list" lists them. The default is the scenario of --mutant, or else "replication".
     shards
-        Play clusters with so many shards, which split while nodes are added, drained, lost and replaced.
+        Simulate clusters with this many shards, which split while nodes are added, drained, lost and replaced.
     transactions
         Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
     crdt
@@ -81,6 +87,10 @@ def simulate(
     record
         Write the first failed run to this file, for `aegis replay`.
     """
+    if scenario == "list":
+        rows = [{"name": name, "summary": each.summary} for name, each in SCENARIOS.items()]
+        print_rows(rows, format.output, columns=["name", "summary"])
+        return exit_codes.OK
     if mutant == "list":
         rows = [{"name": each.name, "leaves_out": each.leaves_out} for each in MUTANTS]
         print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "what is left out"})
@@ -102,6 +112,7 @@ def simulate(
         shown.begin("simulating", len(wanted))
         report = run_many(
             wanted,
+            scenario=scenario,
             mutant=mutant,
             machine=machine,
             shards=shards,
@@ -114,7 +125,7 @@ def simulate(
         shown.end()
     if failed:
         again = f"aegis simulate --seed {report.failures[0].seed}" if report.failures else "aegis simulate"
-        chosen = {"shards": shards, "mutant": mutant, "machine": machine}
+        chosen = {"scenario": scenario, "shards": shards, "mutant": mutant, "machine": machine}
         options = "".join(f" --{name} {given}" for name, given in chosen.items() if given)
         options += " --transactions" if transactions else ""
         options += " --crdt" if crdt else ""

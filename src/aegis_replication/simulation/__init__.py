@@ -1,11 +1,12 @@
-"""A whole cluster in one thread on virtual time: the production engine and log under a bad network, disk and fate."""
+"""Deterministic simulation: the production engine and log in one thread, on virtual time, with injected faults."""
 
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.mutants import MUTANTS, Mutant
 from aegis_replication.simulation.network import CALM, Weather
 from aegis_replication.simulation.recording import Recording, load_recording, replay, save_recording
-from aegis_replication.simulation.run import Report, Violation, run, run_many
+from aegis_replication.simulation.report import Report, Violation
+from aegis_replication.simulation.run import run, run_many
 
 __all__ = [
     "Cluster",

@@ -3,8 +3,6 @@
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.replica.comparison import StateComparison
@@ -12,7 +10,6 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task
-from aegis_replication.simulation.plan import Plan
 
 COUNTED: Final = ("states_compared", "state_altered")
 
@@ -23,22 +20,6 @@ NOTICED_WITHIN: Final = 10.0
 def compare_every_ms(random: Random) -> float:
     """Draw the interval between state comparisons. In most runs it is infinite, which disables them."""
     return random.choice((40.0, 150.0, 600.0)) if random.random() < 0.15 else float("inf")
-
-
-def about_altered_states(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan whose only fault corrupts the state of a follower with priority 0."""
-    if random.random() >= 0.06:
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        nodes=random.choice((3, 3, 5)),
-        groups=1,
-        duration_ms=5_000.0,
-        gap_ms=1e9,
-        kinds=("restart",),
-        priorities={"a": 0},
-        is_about_altered_states=True,
-    )
 
 
 class AlteredState:

@@ -4,30 +4,12 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-import msgspec
-
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.plan import Plan
 
 PRESSURE: Final = "pressure"
 
 COUNTED: Final = ("followers_hung", "command_refused")
-
-
-def about_pressure(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan with low limits that quickly trigger backpressure."""
-    if random.random() >= 0.1:
-        return plan
-    limits = {"max_uncommitted_bytes": random.choice((1500, 4000)), "max_unapplied_bytes": random.choice((1500, 4000))}
-    return msgspec.structs.replace(
-        plan,
-        nodes=random.choice((3, 3, 5)),
-        groups=1,
-        gap_ms=200.0,
-        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *[PRESSURE] * 3),
-        raft={**plan.raft, **limits, "check_quorum": random.random() < 0.5},
-    )
 
 
 class Pressure:

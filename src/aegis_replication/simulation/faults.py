@@ -16,7 +16,7 @@ from aegis_replication.simulation.churn import Churn
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.clocks import ClockFaults, ClockPlan
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.disk import LOG, DiskSpeed, Losing
+from aegis_replication.simulation.disk import LOG, DiskSpeed
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.isolated_leader import SOLITUDE, Solitude
 from aegis_replication.simulation.links import LinkFaults
@@ -179,7 +179,7 @@ class Nemesis:
         if host.state == "down":
             self.cluster.start(name)
         if left and host.is_up:
-            flushes = self.random.choice((1,) if self.plan.is_about_beginnings else (0, 1, 1, 2, 3))
+            flushes = self.random.choice(self.plan.torn_writes.flushes)
             self._cut_after(host, host.life, flushes, 60)
             self._later(5.0 + 60.0 * self.random.random(), self._loop, name, left - 1)
 
@@ -249,11 +249,11 @@ class Nemesis:
         if following:
             host = self.random.choice(following)
             host.pause()
-            if self.plan.is_about_beginnings:
+            torn = self.plan.torn_writes
+            if torn.burst:
                 self._make_late()
-                self._later(self._timeout_ms * (0.1 + 0.3 * self.random.random()), self._catch_up, host)
-            else:
-                self._later(self._timeout_ms * (0.2 + 2.0 * self.random.random()), self._catch_up, host)
+            pause_ms = self._timeout_ms * (torn.pause_min + torn.pause_spread * self.random.random())
+            self._later(pause_ms, self._catch_up, host)
 
     def _make_late(self) -> None:
         """Clients see to it that who is paused lacks a good deal soon."""
@@ -265,7 +265,7 @@ class Nemesis:
     def _catch_up(self, host: Host) -> None:
         host.disk.speed = DiskSpeed(30.0 + 100.0 * self.random.random())
         self.cluster.resume(host.node)
-        sectors = self.random.choice((2, 3) if self.plan.is_about_beginnings else (0, 1, 3))
+        sectors = self.random.choice(self.plan.torn_writes.sectors)
         self._cut_short(host, host.life, max(1, sectors * SECTOR_BYTES), 300)
 
     def _cut_short(self, host: Host, life: int, least_bytes: int, patience: int) -> None:
@@ -276,8 +276,7 @@ class Nemesis:
         else:
             self._quick_disk(host)
             self._count("crash_while_flushing")
-            losing: Losing = "beginning" if self.plan.is_about_beginnings else "some"
-            self.cluster.crash(host.node, losing=losing)
+            self.cluster.crash(host.node, losing=self.plan.torn_writes.losing)
             self._loop(host.node, self.random.randint(2, 8))
 
     def _failing_disk(self) -> None:

@@ -3,30 +3,12 @@
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task
-from aegis_replication.simulation.plan import Plan
 
 COUNTED: Final = ("foreign_data",)
-
-
-def about_foreign_data(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan with only this fault, so that both clusters stay in their first terms."""
-    if random.random() >= 0.08:
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        nodes=random.choice((3, 3, 5)),
-        groups=1,
-        duration_ms=4_000.0,
-        gap_ms=1e9,
-        kinds=("restart",),
-        is_about_foreign_data=True,
-    )
 
 
 class ForeignData:

@@ -4,31 +4,13 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication.simulation.churn import Churn
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.plan import Plan
 
 SOLITUDE: Final = "solitude"
 
 COUNTED: Final = ("leader_forsaken",)
-
-
-def about_solitude(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan with only this fault, since other faults would heal the links early."""
-    if random.random() >= 0.2:
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        nodes=random.choice((3, 4, 5)),
-        groups=1,
-        duration_ms=6000.0,
-        gap_ms=100.0,
-        kinds=(SOLITUDE,),
-        raft={**plan.raft, "check_quorum": random.random() < 0.2},
-    )
 
 
 class Solitude:

@@ -4,22 +4,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.plan import Plan
 
 COUNTED: Final = ("majority_unmounted", "unmounted_alone")
-
-
-def about_mounts(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan with only this fault, since bootstrapping nodes must reach their peers."""
-    if random.random() >= 0.1:
-        return plan
-    return msgspec.structs.replace(
-        plan, nodes=random.choice((3, 3, 5)), duration_ms=5_000.0, gap_ms=1e9, kinds=("restart",), is_about_mounts=True
-    )
 
 
 class Mounts:

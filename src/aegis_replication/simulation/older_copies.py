@@ -4,25 +4,12 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.network import CALM
-from aegis_replication.simulation.plan import Plan
 
 OLDER_COPY: Final = "older_copy"
 
 COUNTED: Final = ("older_copy",)
-
-
-def about_older_copies(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a plan with only this fault, since a rolled-back node can't cover other losses."""
-    if random.random() >= 0.06:
-        return plan
-    return msgspec.structs.replace(
-        plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=(OLDER_COPY,), weather=CALM
-    )
 
 
 class OlderCopies:

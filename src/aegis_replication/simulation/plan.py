@@ -1,4 +1,4 @@
-"""What is a run made of? A plan drawn from its seed: the cluster, its settings, its clients, and what may go wrong."""
+"""The plan of a run, drawn from its seed: cluster size, settings, clients and kinds of faults."""
 
 from random import Random
 from typing import Any, Final
@@ -7,6 +7,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication.simulation.disk import Losing
 from aegis_replication.simulation.network import Weather
 
 KINDS: Final = (
@@ -36,10 +37,10 @@ KINDS: Final = (
     "clock_jump",
     "client_crash",
 )
-"""What the nemesis can do. What it causes is counted by its effect: a partition by the packets that it stopped."""
+"""The faults that the nemesis injects. Reports count their effects, such as the packets that a partition dropped."""
 
 HEAVY: Final = frozenset(("lonely_leader", "crash_while_flushing", "rot"))
-"""These meet the most rules at once, and strike more often."""
+"""The faults that exercise the most rules, and are injected more often."""
 
 COUNTED: Final = (
     "message_dropped",
@@ -81,8 +82,19 @@ COUNTED: Final = (
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
 
 
+class TornWrites(msgspec.Struct, frozen=True):
+    """Parameters of the faults that cut a node's power during writes."""
+
+    pause_min: float = 0.2  # how long the follower is paused beforehand, in election timeouts
+    pause_spread: float = 2.0  # the most that is added to `pause_min`
+    burst: bool = False  # whether clients send a burst of writes during the pause
+    sectors: tuple[int, ...] = (0, 1, 3)  # choices for the number of unflushed sectors at the power failure
+    losing: Losing = "some"
+    flushes: tuple[int, ...] = (0, 1, 1, 2, 3)  # choices for the number of flushes between crashes of a crash loop
+
+
 class Plan(msgspec.Struct, frozen=True):
-    """What one run is made of. Each seed draws its own, so that some faults meet undisturbed by others."""
+    """The parameters of one run. Each seed enables only some faults, so that the others do not mask their effects."""
 
     nodes: int
     groups: int
@@ -104,10 +116,9 @@ class Plan(msgspec.Struct, frozen=True):
     without_session: float  # part of the commands that clients send outside of any session
     raft: dict[str, Any]  # arguments of RaftConfig
     priorities: dict[NodeId, int] = {}
-    is_about_beginnings: bool = False  # see `about_beginnings`
-    is_about_mounts: bool = False  # a majority starts on empty directories
-    is_about_foreign_data: bool = False  # a node is added that holds the data of another cluster
-    is_about_altered_states: bool = False  # see `altered`
+    torn_writes: TornWrites = TornWrites()
+    may_upgrade: bool = True  # whether the run may include a rolling upgrade
+    compare_every_ms: float | None = None  # between comparisons of the replicas' states; None: drawn from the seed
 
     def config(self) -> RaftConfig:
         """The replicas' settings."""
@@ -115,7 +126,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def draw_plan(random: Random) -> Plan:
-    """A plan; the ranges are what a cluster of this kind must survive."""
+    """Return a random plan within the conditions that a cluster must survive."""
     timeout_ms = random.choice((100, 150, 150, 250))
     raft: dict[str, Any] = {
         "election_timeout": (timeout_ms, 2 * timeout_ms),
@@ -155,24 +166,4 @@ def draw_plan(random: Random) -> Plan:
         segment_bytes=random.choice((16 * 1024, 16 * 1024, 64 * 1024)),
         without_session=random.choice((0.0, 0.2, 0.6)),
         raft=raft,
-    )
-
-
-def about_beginnings(plan: Plan, random: Random) -> Plan:
-    """`plan`, or one in which it is the beginning of a write that a power cut takes.
-
-    Without it the write seems never to have been. What is left must not come back when the beginning is written once
-    more, byte for byte: a leader that sends entries one by one does that. Nothing else happens, or it would be rare.
-    """
-    if random.random() >= 0.2:
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        kinds=("crash_while_flushing",),
-        duration_ms=3000.0,
-        frame_commands=1,
-        pause_ms=15.0,
-        weather=Weather(delay_mean_ms=0.2),
-        raft={**plan.raft, "append_bytes_max": 300, "max_entries_per_request": 1},
-        is_about_beginnings=True,
     )

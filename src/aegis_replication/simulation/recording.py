@@ -1,4 +1,4 @@
-"""How is a failed run kept, and seen once more?"""
+"""Saving a failed run to a file, and replaying it."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -7,15 +7,17 @@ from typing import Any
 import msgspec
 
 from aegis_replication import __version__
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument, InvariantBroken
-from aegis_replication.simulation.run import Report, Violation, make_play, mutated, violation_of
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument
+from aegis_replication.simulation.report import Report, Violation
+from aegis_replication.simulation.run import run_seed
+from aegis_replication.simulation.scenarios import select
 
 RECORDING_FORMAT = 1
 _RECORDING_BYTES_MAX = 16 * 1024 * 1024
 
 
 class Recording(msgspec.Struct, frozen=True):
-    """A failed run, as a file holds it: enough to play it again, and what was found then."""
+    """The arguments that reproduce a failed run, and the violation that the run found."""
 
     format: int
     version: str
@@ -26,6 +28,7 @@ class Recording(msgspec.Struct, frozen=True):
     shards: int = 0
     transactions: bool = False
     crdt: bool = False
+    scenario: str | None = None  # None in files of earlier versions, where the fields above select the scenario
 
 
 def save_recording(path: str | Path, report: Report) -> Recording:
@@ -43,13 +46,14 @@ def save_recording(path: str | Path, report: Report) -> Recording:
         report.shards,
         report.transactions is not None,
         crdt=report.crdt,
+        scenario=report.scenario,
     )
     Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
     return recording
 
 
 def load_recording(path: str | Path) -> Recording:
-    """A recording. Raises InvalidArgument for anything else, IncompatibleVersion for one of a newer program."""
+    """Read a recording. Raises InvalidArgument for any other file, and IncompatibleVersion for a newer format."""
     try:
         with Path(path).open("rb") as file:
             raw = file.read(_RECORDING_BYTES_MAX)  # a longer file fails to decode
@@ -66,18 +70,17 @@ def load_recording(path: str | Path) -> Recording:
 
 
 def replay(recording: Recording, *, last: int = 200, on_line: Callable[[str], Any] | None = None) -> Violation | None:
-    """Play a recorded run again, up to the step where it broke; the violation found now, or None.
+    """Repeat a recorded run, and return its violation, or None if the run now passes.
 
-    `on_line` gets the story as it happens: what the last `last` steps did, line by line.
+    `on_line` receives each line of the trace, starting `last` steps before the recorded violation.
     """
-    with mutated(recording.mutant):
-        play = make_play(
-            recording.seed, recording.machine, recording.shards, recording.transactions, crdt=recording.crdt
-        )
-        if on_line is not None:
-            play.cluster.trace.tell(on_line, from_step=max(0, recording.violation.step - last))
-        try:
-            play.to_the_end()
-        except InvariantBroken as broken:
-            return violation_of(play.cluster, broken)
-    return None
+    options = select(
+        recording.scenario,
+        mutant=recording.mutant,
+        machine=recording.machine,
+        shards=recording.shards or None,
+        transactions=recording.transactions and not recording.scenario,
+        crdt=recording.crdt and not recording.scenario,
+    )
+    report = run_seed(recording.seed, options, on_line, from_step=max(0, recording.violation.step - last))
+    return next(iter(report.failures), None)

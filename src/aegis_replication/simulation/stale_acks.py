@@ -3,27 +3,15 @@
 from random import Random
 from typing import Final
 
-import msgspec
-
 from aegis_replication._core.protocol.admin import AdminRequest, Transfer
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, Task
-from aegis_replication.simulation.plan import Plan
 
 ECHO: Final = "echo"
 
 COUNTED: Final = ("acknowledgement_echoed",)
-
-
-def about_echoes(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, or sometimes a five-node plan with only this fault, which needs many undisturbed steps."""
-    if random.random() >= 0.08:
-        return plan
-    return msgspec.structs.replace(
-        plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=(ECHO,)
-    )
 
 
 class Echoes:

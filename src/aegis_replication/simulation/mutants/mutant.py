@@ -40,6 +40,7 @@ class Mutant(NamedTuple):
     shards: int = 0  # the default number of shards in its runs, if it needs shards
     transactions: bool = False  # whether its runs need transactions over shards
     crdt: bool = False  # whether its runs need objects
+    scenario: str | None = None  # the default scenario of runs with this mutant
 
     @contextmanager
     def applied(self) -> Iterator[None]:

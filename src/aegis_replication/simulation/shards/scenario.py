@@ -1,7 +1,7 @@
-"""One seed on a sharded cluster: faults while clients work and shards move and split, then healing and the checks."""
+"""The scenario "shards": faults while clients work and shards move and split."""
 
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -13,6 +13,7 @@ from aegis_replication.simulation import clocks, transfers
 from aegis_replication.simulation.clocks import ClockPlan, elsewhere
 from aegis_replication.simulation.cluster_state import describe_hosts
 from aegis_replication.simulation.disk import DiskSpeed
+from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.faults import Nemesis
 from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
@@ -31,19 +32,20 @@ SHARDED_COUNTED: Final = (
 )
 """Every kind of fault that the report of a sharded run counts; each must happen in two hundred seeds."""
 
-# A stranger's packets pass the handshake by. But that is where a node keeps strangers from its shards.
+# The fault "stranger" bypasses the handshake, which is what protects shards from non-members.
 _KINDS: Final = tuple(kind for kind in KINDS if kind != "stranger")
 
 _PERIOD_MS: Final = 200
 """The longest election timeout. Heartbeats of many groups are most of a run's cost, so a period has few of them."""
 
 
-class ShardedPlay:
-    """One seed, played on a sharded cluster of its own."""
+class ShardedRun(Run):
+    """One seed on a sharded cluster."""
 
-    __slots__ = ("cluster", "faults", "nemesis", "plan", "workload")
+    counted = SHARDED_COUNTED
+    cluster: ShardedCluster
 
-    def __init__(self, seed: int, shards: int, subject: Subject | None = None) -> None:
+    def __init__(self, seed: int, options: Options, subject: Subject | None = None) -> None:
         random, splitting = Random(f"{seed}/shards"), Random(f"{seed}/splits")
         plan = self.plan = _draw_plan(random)
         clock_plan = _draw_clock_plan(random)
@@ -51,7 +53,7 @@ class ShardedPlay:
         sharding = Sharding(
             strategy="range" if splitting.random() < 0.2 else "hash",
             split_bytes=splitting.choice((0, SPLIT_BYTES_MIN, 2 * SPLIT_BYTES_MIN)),
-            shard_count=shards,
+            shard_count=options.shards,
             replication_factor=min(plan.nodes, random.choice((3, 3, 3, 3, 3, 3, 3, 1, 2, 5))),
             auto_rebalance=random.random() < 0.6,
             replace_after_ms=random.choice((5, 7)) * _PERIOD_MS,
@@ -90,28 +92,28 @@ class ShardedPlay:
                 on_result=self.workload.learn,
             )
 
-    def to_the_end(self) -> None:
-        """Play faults, healing and the last checks. Raises InvariantBroken at the step that breaks a promise."""
+    def start(self) -> None:
+        """Start the clients, in most runs after the cluster has bootstrapped."""
         cluster = self.cluster
-        if cluster.clock.random("founding").random() < 0.85:  # else faults meet the founding, and few shards move
+        if cluster.clock.random("founding").random() < 0.85:  # else faults disturb the bootstrap, and few shards move
             cluster.run(4 * _PERIOD_MS)
         for client in cluster.clients.values():
             client.begin()
+
+    def inject_faults(self) -> None:
+        """Run the nemesis, the shard faults and sometimes a backup for the planned duration."""
+        cluster = self.cluster
         self.nemesis.begin()
         self.faults.begin()
         if cluster.clock.random("backups").random() < 0.2:
             backups.ShardClerk(cluster).begin(self.plan.duration_ms)
         cluster.run(self.plan.duration_ms)
+
+    def heal(self) -> None:
+        """End the faults, give the cluster enough nodes, and wait until the placement has converged."""
+        cluster = self.cluster
         self.nemesis.dismiss()
         self.faults.dismiss()
-        self._heal()
-        for ask in self.workload.read_all(cluster.shards):
-            cluster.ask(ask)
-        cluster.check()
-
-    def _heal(self) -> None:
-        """End the faults, give the cluster enough nodes, and let it come to rest."""
-        cluster = self.cluster
         within_ms = (80 + 2 * len(cluster.shards)) * _PERIOD_MS
         cluster.network.is_orderly = True
         cluster.revive()
@@ -128,6 +130,17 @@ class ShardedPlay:
             raise InvariantBroken("liveness", detail) from None
         self.faults.add_missing_nodes()
         cluster.recover(within_ms=within_ms)
+
+    def check(self) -> None:
+        """Read all keys, and check the states and the history."""
+        cluster = self.cluster
+        for ask in self.workload.read_all(cluster.shards):
+            cluster.ask(ask)
+        cluster.check()
+
+    def report_fields(self) -> dict[str, Any]:
+        """Return the numbers of moves and splits."""
+        return {"moves": self.cluster.catalog.moves, "splits": self.cluster.catalog.splits}
 
 
 def _draw_plan(random: Random) -> Plan:
@@ -150,7 +163,7 @@ def _draw_plan(random: Random) -> Plan:
 
 
 def _draw_clock_plan(random: Random) -> ClockPlan:
-    """Return how time goes in a run, and where its reads go."""
+    """Return the clock faults, lease settings and read routing of a run."""
     if random.random() < 0.5:
         return ClockPlan()
     return ClockPlan(

@@ -1,7 +1,7 @@
-"""One seed with objects: five nodes on a bad network, with cuts, crashes and an older disk; then all must be equal."""
+"""The scenario "crdt": five nodes must converge after packet loss, partitions, crashes and restored old disks."""
 
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.store import ObjectLimits
@@ -9,6 +9,7 @@ from aegis_replication._core.objects.version_vectors import covers
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.objects import COUNTER, SET, Tally
 from aegis_replication.simulation.disk import DiskSpeed, Losing, SimulatedDisk
+from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.network import Weather
 from aegis_replication.simulation.objects.clients import BusyClient
 from aegis_replication.simulation.objects.cluster import ObjectCluster
@@ -25,10 +26,13 @@ _WEATHER: Final = Weather(delay_mean_ms=4.0, drop=0.3, duplicate=0.1, straggle=0
 _LOSING: Final[tuple[Losing, ...]] = ("some", "unsynced", "beginning", "nothing")
 
 
-class ObjectPlay:
-    """One seed, played on a cluster of its own."""
+class ObjectRun(Run):
+    """One seed on a cluster whose clients update replicated objects."""
 
-    def __init__(self, seed: int) -> None:
+    counted = OBJECTS_COUNTED
+    cluster: ObjectCluster
+
+    def __init__(self, seed: int, _: Options) -> None:
         random = self._random = Random(f"{seed}/objects")
         limits = ObjectLimits(
             history_bytes=random.choice((300, 1_500, 1_000_000)),
@@ -49,22 +53,46 @@ class ObjectPlay:
         )
         self._tally = Tally()
         self._copied: tuple[NodeId, SimulatedDisk] | None = None
+        self._until_ms = random.uniform(4_000.0, 8_000.0)
 
-    def to_the_end(self) -> None:
-        """Play faults, healing and the last checks. Raises InvariantBroken at the step that breaks a promise."""
-        cluster, random = self.cluster, self._random
-        until_ms = random.uniform(4_000.0, 8_000.0)
+    def start(self) -> None:
+        """Start the clients, which stop by themselves when the faults end."""
+        cluster = self.cluster
         for number in range(_CLIENTS):
             client = BusyClient(cluster, self._tally, cluster.clock.random(f"client {number}"))
-            client.play(client.work(until_ms))
-        while cluster.clock.now_ms < until_ms:
+            client.play(client.work(self._until_ms))
+
+    def inject_faults(self) -> None:
+        """Partition, crash and restore nodes at random intervals."""
+        cluster, random = self.cluster, self._random
+        while cluster.clock.now_ms < self._until_ms:
             cluster.run(random.uniform(50.0, 600.0))
             self._start_nodes(0.6)
             random.choice((self._cut, self._crash, self._crash, self._use_older_disk))(random.choice(cluster.nodes))
+
+    def heal(self) -> None:
+        """Restore the network and start all nodes."""
+        cluster = self.cluster
         cluster.heal()
         self._start_nodes(1.0)
         cluster.run(_WEATHER.straggle_max_ms + 500.0)  # the last requests arrive
-        self._judge()
+
+    def check(self) -> None:
+        """Check that all nodes become equal, and hold each acknowledged update that wasn't only on a replaced disk."""
+        cluster = self.cluster
+        seen, store = cluster.converge(), cluster.objects("a").store
+        gone = {actor for actor, number in cluster.destroyed.items() if number > seen.get(actor, 0)}
+        verdict = self._tally.judge(
+            store.find(*COUNTER).replica.value(),
+            store.find(*SET).replica.value(),
+            lambda marks: covers(seen, {actor: marks[actor] for actor in gone & marks.keys()}),
+        )
+        if verdict.why:
+            raise InvariantBroken("acknowledged updates count once", verdict.why)
+
+    def report_fields(self) -> dict[str, Any]:
+        """Mark the report as that of a run with objects."""
+        return {"crdt": True}
 
     def _start_nodes(self, share: float) -> None:
         """Start about this share of the nodes that are down, and call off power cuts that haven't happened."""
@@ -74,7 +102,7 @@ class ObjectPlay:
                 self.cluster.start(node)
 
     def _cut(self, node: NodeId) -> None:
-        """End the last cut, and mostly make another."""
+        """Heal the previous partition, and usually create another."""
         cluster = self.cluster
         cluster.network.heal()
         others = self._random.sample([each for each in cluster.nodes if each != node], _NODES - 1)
@@ -105,16 +133,3 @@ class ObjectPlay:
         elif self._random.random() < 0.5:
             self.cluster.put_back(*self._copied)
             self._copied = None
-
-    def _judge(self) -> None:
-        """Check that all nodes become equal, and hold each acknowledged update that wasn't only on a replaced disk."""
-        cluster = self.cluster
-        seen, store = cluster.converge(), cluster.objects("a").store
-        gone = {actor for actor, number in cluster.destroyed.items() if number > seen.get(actor, 0)}
-        verdict = self._tally.judge(
-            store.find(*COUNTER).replica.value(),
-            store.find(*SET).replica.value(),
-            lambda marks: covers(seen, {actor: marks[actor] for actor in gone & marks.keys()}),
-        )
-        if verdict.why:
-            raise InvariantBroken("acknowledged updates count once", verdict.why)

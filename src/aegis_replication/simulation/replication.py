@@ -1,0 +1,225 @@
+"""The default scenario: clients use one or two Raft groups while processes, links, disks and clocks fail."""
+
+from collections.abc import Callable
+from random import Random
+
+import msgspec
+
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.errors import InvariantBroken, Unavailable
+from aegis_replication.simulation import (
+    altered,
+    backpressure,
+    backups,
+    churn,
+    clocks,
+    disaster_recovery,
+    foreign,
+    isolated_leader,
+    mounts,
+    older_copies,
+    own_disk,
+    stale_acks,
+    transfers,
+    upgrades,
+)
+from aegis_replication.simulation.bank import is_bank
+from aegis_replication.simulation.clocks import ClockPlan, draw_clock_plan, elsewhere
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.disk import DiskSpeed
+from aegis_replication.simulation.driver import Options, Run
+from aegis_replication.simulation.faults import Nemesis
+from aegis_replication.simulation.own_disk import keeps_its_state
+from aegis_replication.simulation.plan import COUNTED as PLANNED
+from aegis_replication.simulation.plan import Plan, draw_plan
+from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
+from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
+from aegis_replication.simulation.variants import Variant, draw_variant
+
+_PARTS = (
+    churn,
+    clocks,
+    stale_acks,
+    mounts,
+    backpressure,
+    isolated_leader,
+    upgrades,
+    own_disk,
+    disaster_recovery,
+    transfers,
+    backups,
+    foreign,
+    older_copies,
+    altered,
+)
+COUNTED: tuple[str, ...] = (*PLANNED, *(kind for part in _PARTS for kind in part.COUNTED))
+"""Every kind of fault that a report counts; each must happen in a hundred seeds."""
+
+RECOVERY_MS = 8_000.0
+"""Virtual time after healing within which every group must have a leader and all its replicas must have caught up."""
+
+SMALL_APPEND_BYTES = 2_000
+"""An append of this size holds few entries of simulated clients, often one."""
+
+
+def _rarely_sized(plan: Plan, random: Random) -> Plan:
+    """Return `plan`, in one run of ten with an unusual number of nodes: 1, 6 or 7."""
+    return msgspec.structs.replace(plan, nodes=random.choice((1, 6, 7))) if random.random() < 0.1 else plan
+
+
+class ReplicationRun(Run):
+    """One seed on an unsharded cluster. Unless `variant` is given, the seed decides whether the run has a variant."""
+
+    counted = COUNTED
+
+    def __init__(
+        self, seed: int, options: Options, subject: Subject | None = None, variant: Variant | None = None
+    ) -> None:
+        self.seed = seed
+        base = _rarely_sized(draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"))
+        if variant is None:
+            variant, plan = draw_variant(seed, base, has_user_machine=bool(subject or options.machine))
+            with_churn = churn.with_churn(base, Random(f"{seed}/members"))
+        else:
+            plan, with_churn = variant.adjust(base, Random(f"{seed}/{variant.stream}")), base
+        subject = subject or _draw_subject(seed, options.machine, variant)
+        if with_churn is not base:  # membership changes take precedence over a drawn variant
+            variant, plan = None, with_churn
+        self.plan, self.variant = plan, variant
+        self._after_recovery: Callable[[], None] | None = None
+        # Clock faults, snapshot transfer faults and backups would disturb the situation that a variant sets up.
+        drawn = draw_clock_plan(Random(f"{seed}/clocks"), self.plan.kinds)
+        self.clocks: ClockPlan = ClockPlan() if variant else drawn
+        upgrade_plan: UpgradePlan = draw_upgrade_plan(Random(f"{seed}/upgrades"), is_off=not plan.may_upgrade)
+        of_transfers = transfers.draw_transfer_plan(Random(f"{seed}/transfers"))
+        transfer_plan = transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
+        groups = tuple(range(1, plan.groups + 1))
+        compare_every_ms = plan.compare_every_ms or altered.compare_every_ms(Random(f"{seed}/comparison"))
+        self.cluster = Cluster(
+            plan.nodes,
+            seed=seed,
+            config=transfers.quick_to_forget(plan.config(), transfer_plan).replace(
+                format_highest=upgrade_plan.format_highest
+            ),
+            groups=groups,
+            weather=plan.weather,
+            speed=DiskSpeed(plan.flush_ms),
+            flush_aside=plan.flush_aside,
+            sessions_max=plan.sessions_max,
+            idle_ms=plan.idle_ms,
+            segment_bytes=plan.segment_bytes,
+            priorities=plan.priorities,
+            lease=self.clocks.lease,
+            clock_error=self.clocks.clock_error,
+            machine=subject,
+            compare_every_ms=compare_every_ms,
+            limits=ReplicaLimits(frame_bytes=plan.segment_bytes // 4, frame_commands=plan.frame_commands),
+        )
+        # Most runs deliver packets in order, as TCP does.
+        self.cluster.network.is_orderly = Random(f"{seed}/order").random() < 0.75
+        self.workload: Workload = subject.make_workload(groups, plan.skew, plan.is_uniform)
+        self.nemesis = Nemesis(self.cluster, plan, self.clocks, transfer_plan)
+        self.upgrades = Upgrades(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
+        are_backed_up = not variant and backups.are_taken(plan.groups, Random(f"{seed}/away"))
+        self.clerk = backups.Clerk(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
+        choose = elsewhere(self.workload.choose, self.clocks.reads_elsewhere)
+        for index in range(1, plan.clients + 1):
+            self.cluster.add_client(
+                index,
+                choose,
+                pause_ms=plan.pause_ms,
+                timeout_ms=2.0 * plan.config().election_timeout_min_ms,
+                depth=plan.client_depth,
+                without_session=plan.without_session,
+                on_result=self.workload.learn,
+            )
+
+    def start(self) -> None:
+        """Start the clients."""
+        for client in self.cluster.clients.values():
+            client.begin()
+
+    def inject_faults(self) -> None:
+        """Run the nemesis, upgrades, backups and the variant's script for the planned duration."""
+        self.nemesis.begin()
+        self.upgrades.begin()
+        if self.clerk is not None:
+            self.clerk.begin()
+        if self.variant is not None:
+            self._after_recovery = self.variant.script(self.cluster)
+        self.cluster.run(self.plan.duration_ms)
+
+    def heal(self) -> None:
+        """End the faults, recover under load, then stop the clients and wait for their answers."""
+        cluster = self.cluster
+        clients = [client for client in cluster.clients.values() if client.index > 0]
+        self.nemesis.dismiss()
+        cluster.network.is_orderly = True  # healed, a link is a TCP connection again
+        if self.clerk is not None:
+            self.clerk.end()
+        self.upgrades.settle()
+        self._repair()
+        self._recover_under_load()
+        if self._after_recovery is not None:
+            self._after_recovery()
+        for client in clients:
+            client.is_patient = True
+        cluster.run(300.0)  # every client gets through again
+        for client in clients:
+            client.stopped = True
+        self._wait_for_answers()
+        cluster.recover(within_ms=RECOVERY_MS)
+
+    def check(self) -> None:
+        """Check the states and the history. Some runs then restore a backup or recover from a lost majority."""
+        cluster = self.cluster
+        for ask in self.workload.read_all():
+            cluster.ask(ask)
+        cluster.check()
+        self.upgrades.judge()
+        if self.clerk is not None:
+            backups.begin_anew(cluster, self.clerk, self.workload, cluster.clock.random("restored"))
+        elif disaster_recovery.is_tried(self.plan.groups, Random(f"{self.seed}/last resort")):
+            disaster_recovery.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
+
+    def _repair(self) -> None:
+        """Wait until each wiped node has rejoined or been replaced."""
+        churn = self.nemesis.churn
+        self.cluster.revive()
+        try:
+            self.cluster.wait_until(lambda: churn.is_settled, "wiped node that is back", within_ms=RECOVERY_MS)
+        except Unavailable as error:
+            raise InvariantBroken("liveness", f"healed, but {churn.wiped} is still out: {error}") from None
+
+    def _recover_under_load(self) -> None:
+        """Wait until all replicas have caught up under client load.
+
+        With one entry per append, a follower may be no faster than its leader. In that case the load is reduced.
+        """
+        try:
+            self.cluster.recover(within_ms=RECOVERY_MS)
+        except InvariantBroken:
+            if self.plan.config().append_bytes_max > SMALL_APPEND_BYTES:
+                raise
+            for client in self.cluster.clients.values():
+                client.pause_ms = max(client.pause_ms, 200.0)
+            self.cluster.recover(within_ms=RECOVERY_MS)
+
+    def _wait_for_answers(self) -> None:
+        clients, clerk = self.cluster.clients.values(), self.clerk
+        try:
+            self.cluster.wait_until(
+                lambda: (clerk is None or clerk.is_idle) and not any(client.pending for client in clients),
+                "answer",
+                within_ms=RECOVERY_MS,
+            )
+        except Unavailable as error:
+            raise InvariantBroken("liveness", f"healed, but clients still wait: {error}") from None
+
+
+def _draw_subject(seed: int, machine: str | None, variant: Variant | None) -> Subject:
+    """Return the user's machine if one is named, or else the kind of key-value machine that the seed draws."""
+    if machine is not None:
+        return find_subject(machine)
+    is_durable = (variant is None or variant.accepts_machine) and keeps_its_state(Random(f"{seed}/own disk"))
+    return KeyValueSubject(keeps_its_state=is_durable, is_bank=is_bank(Random(f"{seed}/bank")))

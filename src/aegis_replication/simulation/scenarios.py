@@ -1,0 +1,65 @@
+"""The table of named scenarios, and the selection of one from a caller's arguments."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.shard.catalog import SHARDS_MAX
+from aegis_replication.simulation import mutants
+from aegis_replication.simulation.driver import Options, Scenario
+from aegis_replication.simulation.objects.scenario import ObjectRun
+from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.shards.scenario import ShardedRun
+from aegis_replication.simulation.shards.transactions import TransactionRun
+from aegis_replication.simulation.variants import VARIANTS
+
+SCENARIOS: Final[Mapping[str, Scenario]] = {
+    "replication": Scenario("Raft groups under all kinds of faults", ReplicationRun, accepts_machine=True),
+    **{
+        each.name: Scenario(each.summary, partial(ReplicationRun, variant=each), accepts_machine=each.accepts_machine)
+        for each in VARIANTS
+    },
+    "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1, shards_default=3),
+    "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2, shards_default=3),
+    "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
+}
+
+
+def select(
+    scenario: str | None, *, mutant: str | None, machine: str | None, shards: int | None, transactions: bool, crdt: bool
+) -> Options:
+    """Return the options for the arguments of `run`. A mutant supplies the default scenario and shard count.
+
+    Raises InvalidArgument if a name is unknown or the arguments conflict.
+    """
+    name = _named(scenario, transactions, crdt)
+    if mutant is not None:
+        found = mutants.find(mutant)
+        name = name or _named(found.scenario, found.transactions, found.crdt)
+        shards = (found.shards or None) if shards is None else shards
+    name = name or ("replication" if shards is None else "shards")
+    if name not in SCENARIOS:
+        raise InvalidArgument(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
+    row = SCENARIOS[name]
+    if shards is None:
+        shards = row.shards_default
+    elif row.shards_min is None:
+        raise InvalidArgument(f"runs of scenario {name!r} have no shards: leave the shards out")
+    elif not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(f"shards = {shards}: give 1 to {SHARDS_MAX}, or leave it out")
+    elif shards < row.shards_min:
+        raise InvalidArgument(f"shards = {shards}: scenario {name!r} needs {row.shards_min} or more")
+    if machine is not None and shards:
+        raise InvalidArgument(f"machine {machine!r} can't be sharded, only keys and values can: leave the shards out")
+    if machine is not None and not row.accepts_machine:
+        raise InvalidArgument(f"scenario {name!r} can't run a machine of your own: leave the machine out")
+    return Options(name, mutant, machine, shards)
+
+
+def _named(scenario: str | None, transactions: bool, crdt: bool) -> str | None:
+    """Return the scenario that a name or a shorthand flag selects. Raises InvalidArgument if they select several."""
+    names = sorted({name for name in (scenario, transactions and "transactions", crdt and "crdt") if name})
+    if len(names) > 1:
+        raise InvalidArgument(f"scenarios {' and '.join(names)} can't be combined: choose one")
+    return names[0] if names else None

@@ -1,0 +1,163 @@
+"""Variants of the replication scenario. Each sets up one situation that a random mix of faults would rarely reach."""
+
+from collections.abc import Callable
+from random import Random
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from aegis_replication.simulation.altered import AlteredState
+from aegis_replication.simulation.backpressure import PRESSURE
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.foreign import ForeignData
+from aegis_replication.simulation.isolated_leader import SOLITUDE
+from aegis_replication.simulation.mounts import Mounts
+from aegis_replication.simulation.network import CALM, Weather
+from aegis_replication.simulation.older_copies import OLDER_COPY
+from aegis_replication.simulation.plan import Plan, TornWrites
+from aegis_replication.simulation.stale_acks import ECHO
+
+_COMPARE_EVERY_MS: Final = 100.0
+
+
+class Variant(NamedTuple):
+    """A change to a run's plan, optionally with a scripted fault."""
+
+    name: str
+    summary: str
+    stream: str  # the name of the variant's random stream
+    chance: float  # that a seed draws the variant, if the seed drew no earlier one
+    adjust: Callable[[Plan, Random], Plan]
+    # Starts the scripted fault. May return a function to call after the cluster has recovered.
+    script: Callable[[Cluster], Callable[[], None] | None] = lambda _: None
+    accepts_machine: bool = True  # False: only works on the in-memory key-value machine
+    stacks: bool = False  # whether a seed may draw the variant on top of an earlier one
+
+
+def draw_variant(seed: int, plan: Plan, *, has_user_machine: bool) -> tuple[Variant | None, Plan]:
+    """Return the variant that `seed` draws, if any, and the adjusted plan."""
+    drawn = None
+    for variant in VARIANTS:
+        random = Random(f"{seed}/{variant.stream}")
+        is_eligible = (drawn is None or variant.stacks) and (variant.accepts_machine or not has_user_machine)
+        if is_eligible and random.random() < variant.chance:
+            drawn, plan = variant, variant.adjust(plan, random)
+    return drawn, plan
+
+
+def _torn_writes(plan: Plan, _: Random) -> Plan:
+    """Return a plan in which power failures lose the first sectors of a write.
+
+    The remaining sectors must not become valid when the same first bytes are written again, as happens when the leader
+    sends entries one by one.
+    """
+    return replace(
+        plan,
+        kinds=("crash_while_flushing",),
+        duration_ms=3000.0,
+        frame_commands=1,
+        pause_ms=15.0,
+        weather=Weather(delay_mean_ms=0.2),
+        raft={**plan.raft, "append_bytes_max": 300, "max_entries_per_request": 1},
+        torn_writes=TornWrites(
+            pause_min=0.1, pause_spread=0.3, burst=True, sectors=(2, 3), losing="beginning", flushes=(1,)
+        ),
+    )
+
+
+def _stale_acks(plan: Plan, _: Random) -> Plan:
+    """Return a plan with five nodes and no other fault: a stale acknowledgement takes many steps to do harm."""
+    return replace(plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=(ECHO,))
+
+
+def _backpressure(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which a leader soon reaches its limits of uncommitted and unapplied bytes."""
+    limits = {"max_uncommitted_bytes": random.choice((1500, 4000)), "max_unapplied_bytes": random.choice((1500, 4000))}
+    return replace(
+        plan,
+        nodes=random.choice((3, 3, 5)),
+        groups=1,
+        gap_ms=200.0,
+        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *[PRESSURE] * 3),
+        raft={**plan.raft, **limits, "check_quorum": random.random() < 0.5},
+    )
+
+
+def _isolated_leader(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which no other fault cuts links, because all links are healed together."""
+    return replace(
+        plan,
+        nodes=random.choice((3, 4, 5)),
+        groups=1,
+        duration_ms=6000.0,
+        gap_ms=100.0,
+        kinds=(SOLITUDE,),
+        raft={**plan.raft, "check_quorum": random.random() < 0.2},
+    )
+
+
+def _older_copies(plan: Plan, random: Random) -> Plan:
+    """Return a plan with no other fault: a node that has lost entries can't repair another node's log."""
+    return replace(plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=(OLDER_COPY,), weather=CALM)
+
+
+def _without_faults(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which the nemesis does nothing, so that a scripted fault is undisturbed."""
+    return replace(plan, nodes=random.choice((3, 3, 5)), duration_ms=5_000.0, gap_ms=1e9, kinds=("restart",))
+
+
+def _unmounted(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which a bootstrapping node always gets its peers' answers."""
+    return replace(_without_faults(plan, random), may_upgrade=False)
+
+
+def _foreign_data(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which both clusters stay in their first terms."""
+    return replace(_without_faults(plan, random), groups=1, duration_ms=4_000.0)
+
+
+def _altered_state(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which states are compared often, and the node to be altered never leads."""
+    plan = _without_faults(plan, random)
+    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=_COMPARE_EVERY_MS)
+
+
+def _alter_state(cluster: Cluster) -> Callable[[], None]:
+    """Schedule the change of one replica's state, and return the function that waits for the repair."""
+    fault = AlteredState(cluster, cluster.clock.random("altered state"), _COMPARE_EVERY_MS)
+    fault.begin()
+    return fault.settle
+
+
+VARIANTS: Final = (
+    Variant("torn-writes", "power failures lose the start of a write", "beginnings", 0.2, _torn_writes),
+    Variant("stale-acks", "a leader gets acknowledgements from an old term", "echoes", 0.08, _stale_acks, stacks=True),
+    Variant("backpressure", "followers hang under heavy load", "pressed", 0.1, _backpressure),
+    Variant(
+        "unmounted",
+        "nodes start without their data volumes",
+        "mounts",
+        0.1,
+        _unmounted,
+        script=lambda cluster: Mounts(cluster, cluster.clock.random("mounts")).begin(),
+    ),
+    Variant("isolated-leader", "members change while a leader is cut off", "alone for long", 0.2, _isolated_leader),
+    Variant(
+        "foreign-data",
+        "a node joins with another cluster's data",
+        "foreign data",
+        0.08,
+        _foreign_data,
+        script=lambda cluster: ForeignData(cluster, cluster.clock.random("foreign data")).begin(),
+    ),
+    Variant("older-copies", "a follower restarts from an old disk image", "older copies", 0.06, _older_copies),
+    Variant(
+        "altered-state",
+        "a replica's state changes without a command",
+        "altered",
+        0.06,
+        _altered_state,
+        script=_alter_state,
+        accepts_machine=False,
+    ),
+)
