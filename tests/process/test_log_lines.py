@@ -57,7 +57,7 @@ def test_a_single_node_speaks_of_no_others_when_it_stops(cluster_of):
     text = node.log_path.read_text()
     assert "stopped; everything acknowledged is on disk" in text
     assert "others" not in text
-    assert "took over" not in text
+    assert "leadership transfer did not complete" not in text
 
 
 def test_a_node_whose_log_nobody_reads_serves_and_stops(cluster_of):

@@ -58,13 +58,13 @@ class Database(Client):
                     print("leads in term", event.term)
 
         If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Leaders,
-        members and snapshots of single shards are told only with `shards=True`. Raises ConfigError before the first
+        members and snapshots of single shards are reported only with `shards=True`. Raises ConfigError before the first
         start.
         """
         return self._thread.call_function(self._inner.events, buffer=buffer, shards=shards)
 
     def wait_failed(self) -> NodeFailed | None:
-        """Wait until the node ends; return the error if it ended by itself, or None if the database was closed."""
+        """Wait until the node ends; return the error if it failed, or None if the database was closed."""
         return self._thread.call(self._inner.wait_failed())
 
     def start(self) -> Self:
@@ -101,13 +101,13 @@ class LocalCluster:
 
     The nodes are called n1, n2 and so on, and are connected in memory. When the block begins, they have a leader.
 
-    * `size`: 1 to 9 nodes that found the cluster; `add_node` starts more.
+    * `size`: 1 to 9 nodes that bootstrap the cluster; `add_node` starts more.
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
-    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes stand on the hosts h1,
-      h2 and so on, and `leader` is that of the catalog.
-    * `timeout`: seconds that a call of its clients may take which names no `timeout` itself.
+    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
+      h1, h2 and so on, and `leader` is that of the catalog.
+    * `timeout`: the default timeout of a client's call, in seconds.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
@@ -189,7 +189,7 @@ class LocalCluster:
         return self._thread.call(self._inner.start(node))
 
     def stop(self, node: NodeId) -> None:
-        """Stop a node in good order. If it leads, the others elect another leader after an election timeout."""
+        """Stop a node gracefully. If it leads, the others elect another leader after an election timeout."""
         self._thread.call(self._inner.stop(node))
 
     def kill(self, node: NodeId) -> None:
@@ -246,12 +246,12 @@ def open(
 
     * `node_id`: the node's name in its cluster; a number becomes text.
     * `peers`: all nodes of the cluster, this one included, each with the "host:port" where the others connect, such as
-      `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they found the cluster the first time, and are
-      asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
+      `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and
+      are asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
     * `listen`: the "host:port" where clients from elsewhere connect. Needed if `peers` have addresses.
     * `cluster`: the cluster's name. Nodes and clients of another one are refused.
-    * `joins=True`: found no cluster, and wait until a running one adds this node (`add_node`, `replace_node`). `peers`
-      needs only this node's own address then.
+    * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
+      `replace_node`). `peers` needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
     * `token`: make the calls as this user. Without it they are an admin's; then, in a cluster with users, only `tls`
@@ -263,10 +263,10 @@ def open(
 
     To spread the keys of a new cluster over many Raft groups:
 
-    * `shards`: how many, or `Sharding(...)` with all settings; the same on all founders, and on a node that `joins`.
-      With a number, each shard has three replicas, or one on each node while there are fewer. At later starts the
-      directory decides.
-    * `host`, `zone`: where this node stands; the replicas of a shard are spread over both. `host` is this machine's
+    * `shards`: how many, or `Sharding(...)` with all settings; the same on all initial voters, and on a node that
+      `joins`. With a number, each shard has three replicas, or one on each node while there are fewer. At later starts
+      the directory decides.
+    * `host`, `zone`: the node's location; the replicas of a shard are spread over both. `host` is this machine's
       name unless given.
 
     For every node:
@@ -275,7 +275,7 @@ def open(
     * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
       longer than an election timeout (150 ms) makes another node the leader.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
-    * `timeout`: seconds that a call may take which names no `timeout` itself.
+    * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
     Raises ConfigError for settings that can't work; starting the database raises StorageError if the directory can't be
@@ -326,10 +326,10 @@ def restore(
 
     The directory is the first node of a new cluster, which other nodes can join. Open it with the same `cluster` and
     `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
-    are gone for good, `same_cluster=True` allows the old name.
+    are gone permanently, `same_cluster=True` allows the old name.
 
-    The shards of a backup can be spread over several founders: make the same call for each of `nodes`, and open them
-    with each other as `peers`.
+    The shards of a backup can be spread over several initial voters: make the same call for each of `nodes`, and open
+    them with each other as `peers`.
 
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
