@@ -153,7 +153,7 @@ def test_one_survivor_of_three_is_recovered_and_grows_to_three_again(cluster_of)
     assert asked.returncode == exit_codes.USAGE
     assert "--yes" in asked.stderr
     assert looked[0]["voters"] == ["n1", "n2", "n3"]
-    assert "is lost, also if it was acknowledged" in recovered.stderr
+    assert "is lost, even if it was acknowledged" in recovered.stderr
     assert json.loads(recovered.stdout)["removed"] == ["n1", "n3"]
     assert asyncio.run(_all(cluster.endpoints)) == expected(KEYS)
     for node in cluster.nodes.values():  # also those that came later know what was done

@@ -24,7 +24,7 @@ _NEXT_USER = "aegis auth user add shop --role write --prefix orders/ --token-fil
 _ADD_TOKEN = "aegis auth token add shop > shop.token"
 _GRANT = "aegis auth role grant shop read --prefix prices/"
 
-app = App(name="auth", help="Users, their tokens and their roles.", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
+app = App(name="auth", help="Manage users, tokens and roles.", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
 users = App(name="user", help="Add, list and remove users.", help_epilogue=examples(_FIRST_USER))
 tokens = App(name="token", help="Add, list and revoke tokens.", help_epilogue=examples(_ADD_TOKEN))
 roles = App(name="role", help="Grant, list and revoke roles.", help_epilogue=examples(_GRANT))
@@ -52,9 +52,9 @@ def add_user(
     role
         The user's first role.
     prefix
-        The role holds for the keys that begin with this; else for all.
+        Limit the role to keys with this prefix. Default: all keys.
     no_token
-        Make no token: the user shows a certificate.
+        Create no token; the user authenticates with a certificate.
     """
     token = "" if no_token else new_token()
     try:
@@ -137,9 +137,10 @@ def grant_role(
     user
         The user's name.
     role
-        Each includes those before it. An admin grants roles within its prefix; without one, it may do everything.
+        Each role includes the preceding ones. An admin grants roles within its prefix; without one, it may do
+        everything.
     prefix
-        The role holds for the keys that begin with this; else for all.
+        Limit the role to keys with this prefix. Default: all keys.
     """
     granted = Role(role, os.fsencode(prefix))
     _call(target, lambda db: db.grant_role(user, role, prefix=granted.prefix))
@@ -180,7 +181,7 @@ def disable(*, yes: Flag = False, target: Target = TARGET) -> None:
     Parameters
     ----------
     yes
-        Don't ask first.
+        Skip the confirmation prompt.
     """
     confirm("disable", yes=yes)
     _call(target, Client.remove_all_users)

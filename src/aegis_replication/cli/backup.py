@@ -50,18 +50,18 @@ def backup(
 ) -> None:
     """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
-    The leader saves a snapshot, and it is fetched at the pace of this side; the cluster goes on meanwhile. FILE appears
+    The leader saves a snapshot, which this command downloads while the cluster keeps running. FILE appears
     when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
     A backup holds no CRDT objects: `aegis crdt export` saves those.
 
     Parameters
     ----------
     file
-        Where to write it.
+        The output file.
     force
-        Write over an existing file.
+        Overwrite an existing file.
     within
-        Seconds for all of it.
+        Timeout for the whole backup, in seconds.
     """
 
     def size_bytes() -> int:
@@ -105,23 +105,23 @@ def restore(
 ) -> None:
     """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
 
-    Nothing is ever restored over existing data. Clients' sessions come along, members, leases and objects don't.
+    Existing data is never overwritten. Client sessions are restored; members, leases and CRDT objects are not.
 
     Parameters
     ----------
     file
         A backup made by `aegis backup`.
     data
-        The first node's data directory: empty, or not there yet.
+        The first node's data directory: empty or nonexistent.
     name
         The first node's name.
     cluster
         The new cluster's name.
     nodes
-        Spread the shards of the backup over these founders, such as r1,r2,r3,r4: give the same command for each of
-        them, with its own --name and --data. Without it, the first node holds all shards until others join.
+        Spread the shards of the backup over these initial voters, such as r1,r2,r3,r4: give the same command for each
+        of them, with its own --name and --data. Without it, the first node holds all shards until others join.
     same_cluster
-        Let it have the name of the cluster that was backed up, whose nodes are all gone for good.
+        Allow the name of the backed-up cluster. All its nodes must be permanently gone.
     """
     if file.is_dir():
         raise InvalidArgument(f"{file} is a directory: name a file that `aegis backup` made")

@@ -104,54 +104,54 @@ def kv(
     Parameters
     ----------
     local
-        Start this many nodes on this machine for it; else 3, unless --endpoints names a cluster.
+        The number of local nodes to start. Default: 3, unless --endpoints names a cluster.
     endpoints
-        The cluster to load: host:port of all its nodes, with commas between. AEGIS_ENDPOINTS is not read here, because
+        The cluster to load: host:port of all its nodes, separated by commas. AEGIS_ENDPOINTS is not read here, because
         the load overwrites keys.
     shards
         Give the local nodes this many shards. Each client writes to all of them.
     clients
-        Clients, each with a connection to each leader and one request (or --pipeline of them) under way.
+        Clients, each with a connection to each leader and one request (or --pipeline of them) in flight.
     pipeline
-        Requests under way per client.
+        Requests in flight per client.
     value_bytes
         Size of each value.
     keys
-        How many different keys.
+        The number of distinct keys.
     seconds
         Measured time, after the warm-up.
     warmup_seconds
-        Not measured.
+        Warm-up time, which is not measured.
     reads
         Linearizable reads instead of durable writes.
     lease
-        Switch leases on first, on the nodes started for it.
+        Enable lease reads on the local nodes.
     api
         Through the client library (one client, --clients tasks) instead of the bare protocol.
     transport
-        How nodes and clients talk to each other.
+        The transport between nodes and clients.
     tls
-        Let the nodes require TLS, with certificates that are made for them.
+        Require TLS, with generated certificates.
     tls_cert
-        With --endpoints: connect with TLS and show this certificate.
+        With --endpoints: connect with TLS and present this certificate.
     tls_key
-        The private key; else the .key file beside --tls-cert.
+        The private key. Default: the .key file beside --tls-cert.
     tls_ca
-        The trusted authorities; else ca.crt beside --tls-cert.
+        The trusted authorities. Default: ca.crt beside --tls-cert.
     token_file
-        With --endpoints: a file with an admin's token; else the variable AEGIS_TOKEN may hold one.
+        With --endpoints: a file with an admin's token. Default: the token in AEGIS_TOKEN.
     insecure
         Send the token to other machines without TLS.
     idle_connections
-        Keep so many silent connections to the leader beside the load.
+        The number of additional idle connections to the leader.
     slow_connections
-        Keep so many that send two bytes a second, and come back when the node closes them.
+        The number of additional connections that send two bytes a second, and reconnect when closed.
     loop
         The nodes' event loop.
     data
-        Where the local nodes' directories are made, and removed again; else the system's directory for such things.
+        Where the local nodes' directories are created for the run. Default: the system's temporary directory.
     allow_memory
-        Measure also where the directory is on a memory file system, which keeps nothing.
+        Allow a data directory on an in-memory file system, which is not durable.
     """
     client_tls = Tls(tls_cert, tls_key, tls_ca) if tls_cert or tls_key or tls_ca else None
     bench = KvBench(
@@ -212,31 +212,31 @@ def failover(
     """Fail the leader under a steady write load, and measure the time to the next acknowledged write.
 
     Election timeouts are 150 to 300 ms. What counts is the first write that began after the fault, as a client of the
-    library sees it. After each round the node comes back, and the next begins when all are level.
+    library sees it. After each round the node comes back, and the next begins when all have caught up.
 
     Parameters
     ----------
     local
-        How many nodes to start on this machine.
+        The number of local nodes to start.
     shards
         Give them this many shards. A round then lasts until every shard has acknowledged a write.
     rounds
-        How often.
+        The number of failovers.
     how
         kill: SIGKILL. stop: SIGSTOP, so its connections stay open. blackhole: its links to the other nodes carry
         nothing any more, and it still serves its clients until it notices.
     clients
         Connections that write.
     seed
-        Draws the moments.
+        The random seed for the timing of faults.
     transport
-        How nodes and clients talk to each other.
+        The transport between nodes and clients.
     tls
-        Let the nodes require TLS, with certificates that are made for them.
+        Require TLS, with generated certificates.
     loop
         The nodes' event loop.
     data
-        Where the nodes' directories are made, and removed again; else the system's directory for such things.
+        Where the nodes' directories are created for the run. Default: the system's temporary directory.
     """
     bench = FailoverBench(
         local=local,
@@ -280,19 +280,19 @@ def shards(
     groups
         How many shards. Each has three replicas.
     idle
-        Send no requests; else 64 clients write, as in `aegis bench kv`.
+        Send no requests. Otherwise 64 clients write, as in `aegis bench kv`.
     local
-        How many nodes to start on this machine.
+        The number of local nodes to start.
     seconds
         Measured time, after the warm-up.
     warmup_seconds
-        Not measured.
+        Warm-up time, which is not measured.
     tls
-        Let the nodes require TLS, with certificates that are made for them.
+        Require TLS, with generated certificates.
     loop
         The nodes' event loop.
     data
-        Where the nodes' directories are made, and removed again; else the system's directory for such things.
+        Where the nodes' directories are created for the run. Default: the system's temporary directory.
     """
     bench = KvBench(
         local=local, shards=groups, tls=tls, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data

@@ -15,13 +15,13 @@ from aegis_replication.errors import InvalidArgument
 
 app = App(
     name="cert",
-    help="Make the certificates for TLS.",
+    help="Create TLS certificates.",
     help_epilogue=examples("aegis cert init", "aegis cert node n1 n2 n3", "aegis cert client alice"),
 )
 
 _DIRECTORY = Path("certs")
 Directory = Annotated[Path, Parameter(name="--dir", help="The directory of the authority and its certificates.")]
-Days = Annotated[int, Parameter(help="For how many days it is valid.")]
+Days = Annotated[int, Parameter(help="The validity period in days.")]
 Renew = Annotated[bool, Parameter(negative=(), help="Replace a certificate and key that exist.")]
 
 
@@ -44,14 +44,14 @@ def node(
     renew: Renew = False,
     format: Format = FORMAT,
 ) -> None:
-    """Make NAME.crt and NAME.key for each node. A node needs these two and ca.crt.
+    """Create NAME.crt and NAME.key for each node. A node needs these two and ca.crt.
 
     Parameters
     ----------
     names
         The nodes' names, as in `aegis node start --name`.
     hosts
-        Host names and IP addresses beside loopback, with commas between. Only HTTPS clients, such as Prometheus, check
+        Host names and IP addresses beside loopback, separated by commas. Only HTTPS clients, such as Prometheus, check
         them. --renew keeps the former ones unless this is given.
     """
     listed = [host.strip() for host in hosts.split(",") if host.strip()]
@@ -62,7 +62,7 @@ def node(
 def client(
     *names: str, directory: Directory = _DIRECTORY, days: Days = 365, renew: Renew = False, format: Format = FORMAT
 ) -> None:
-    """Make NAME.crt and NAME.key for each client. A client needs these two and ca.crt.
+    """Create NAME.crt and NAME.key for each client. A client needs these two and ca.crt.
 
     Parameters
     ----------

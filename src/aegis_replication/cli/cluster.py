@@ -12,26 +12,26 @@ from aegis_replication.cli.target import TARGET, Target
 
 app = App(
     name="cluster",
-    help="Who leads the cluster, how it answers reads, and how it survives a lost majority.",
+    help="Transfer leadership, configure lease reads, or recover from a lost majority.",
     help_epilogue=examples(
         "aegis cluster transfer-leader n2",
         "aegis cluster lease on",
         "aegis cluster recover ./n1 ./n2",
     ),
 )
-app.command("aegis_replication.cli.recover:app", name="recover", help="Go on with one survivor (--unsafe).")
+app.command("aegis_replication.cli.recover:app", name="recover", help="Recover from a lost majority (--unsafe).")
 
 
 @app.command(help_epilogue=examples("aegis cluster transfer-leader", "aegis cluster transfer-leader n2"))
 def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Transfer leadership to NODE, or to the best candidate. Writes pause briefly, and none is lost.
 
-    A NODE that leads already stays; a learner, or a node that doesn't answer, is refused.
+    If NODE is already the leader, nothing changes. A learner or an unreachable node is refused.
 
     Parameters
     ----------
     node
-        Who is to lead.
+        The new leader.
     """
 
     async def main() -> NodeId:
@@ -50,8 +50,8 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
 def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Turn lease reads on or off, or show the setting. With a lease, the leader reads without asking a majority.
 
-    Quicker reads for a trust in clocks: with leases on, a read may be stale if a node's clock runs more than a tenth
-    too fast or too slow, and after a crash it takes longer until another leads. docs/guarantees.md says all of it.
+    Lease reads are faster but depend on clocks: if a node's clock runs more than 10 % fast or slow, a read may be
+    stale. Failover also takes longer. See docs/guarantees.md.
 
     Parameters
     ----------

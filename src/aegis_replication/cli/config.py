@@ -23,7 +23,7 @@ from aegis_replication.storage.directory import holds_data
 
 app = App(
     name="config",
-    help="Show, check or begin a configuration file.",
+    help="Show, check or create a configuration file.",
     help_epilogue=examples(
         "aegis config init aegis.toml",
         "aegis config check aegis.toml",
@@ -45,7 +45,7 @@ def show(
     file
         A configuration file (TOML).
     origin
-        Say who set each value.
+        Show the source of each value.
     """
     settings = load_config(file)
     with suppress(StorageError, IncompatibleVersion):  # `check` reports a directory that can't be read
@@ -99,7 +99,7 @@ def init(file: Path | None = None, /) -> None:
     Parameters
     ----------
     file
-        Where to write it (never over an existing file); else standard output.
+        The output file, which must not exist. Default: standard output.
     """
     text = "\n".join(_template(load_config(environment={}).rows()))
     if file is None:
@@ -131,8 +131,8 @@ _EXAMPLES = {
 
 
 def _template(rows: list[Row]) -> Iterator[str]:
-    yield "# A node's configuration. Flags go before AEGIS_<SECTION>__<KEY> variables, those before this file."
-    yield "# Take the # away from what you change."
+    yield "# A node's configuration. Flags override AEGIS_<SECTION>__<KEY> variables, which override this file."
+    yield "# Uncomment the settings that you change."
     for section, members in groupby(rows, key=lambda row: row.key.partition(".")[0]):
         yield f"\n[{section}]"
         for row in members:

@@ -11,7 +11,7 @@ def confirm(name: str, *, yes: bool) -> None:
     if yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
-        raise InvalidArgument("nothing was changed: without a terminal to ask at, say --yes as well")
-    say(f"Type {name} to go on:")
+        raise InvalidArgument("nothing was changed: there is no terminal for confirmation, so add --yes")
+    say(f"Type {name} to continue:")
     if sys.stdin.readline().strip() != name:
         raise InvalidArgument("nothing was changed")

@@ -24,7 +24,7 @@ from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, W
 
 app = App(
     name="crdt",
-    help="Counters, sets and other objects that any node changes alone.",
+    help="Counters, sets and other CRDTs that any node can update without a quorum.",
     help_epilogue=examples(
         "aegis crdt inc visits", "aegis crdt add cart tea", "aegis crdt get cart", "aegis crdt show"
     ),
@@ -171,9 +171,9 @@ def export(
     Parameters
     ----------
     force
-        Write over an existing file.
+        Overwrite an existing file.
     consistency
-        Of how many nodes the file holds all changes.
+        How many nodes' changes the export must include.
     node
         The name of the node to ask.
     """
@@ -315,7 +315,7 @@ def _parsed(text: str, is_json: bool) -> Any:
     try:
         return msgspec.json.decode(text) if is_json else text
     except (*UNDECODABLE, UnicodeError) as error:
-        raise InvalidArgument(f"{text!r} is no JSON ({error}): give such as 7 or '\"tea\"'") from None
+        raise InvalidArgument(f"{text!r} is not JSON ({error}): give a value such as 7 or '\"tea\"'") from None
 
 
 def _as_text(value: Any) -> str:

@@ -34,7 +34,7 @@ app = App(
         "aegis demo                 # Ctrl-C stops and removes everything",
         "aegis demo kill n1         # from a second terminal",
         "aegis demo start n1",
-        "aegis demo --check         # the proof; exit code 0 only if nothing was lost",
+        "aegis demo --check         # exit code 0 only if nothing was lost",
         "aegis demo --check -o json",
         "aegis demo --check --tls",
         "aegis demo --check --transport grpc",
@@ -76,7 +76,7 @@ def demo(
     Parameters
     ----------
     check
-        Run the proof and end.
+        Run the durability check and exit.
     nodes
         How many nodes.
     shards
@@ -84,25 +84,25 @@ def demo(
     strategy
         With range, the cluster begins with one shard, and each splits when it holds more than 2 MiB.
     add
-        With --shards and --check: so many nodes join under load, and get their share.
+        With --shards and --check: the number of nodes that join under load and receive replicas.
     lose
-        With --shards and --check: this node is killed for good, and its replicas are made anew.
+        With --shards and --check: this node is killed permanently, and its replicas are rebuilt.
     transport
-        How nodes and clients talk to each other.
+        The transport between nodes and clients.
     tls
-        Let the nodes require TLS, with certificates that are made for them.
+        Require TLS, with generated certificates.
     port
-        The first node's client port; else 7480, or the next free block. Each node takes three consecutive ports, ten
-        above those of the previous node.
+        The first node's client port. Default: 7480, or the next free block. Each node takes three consecutive ports,
+        ten above those of the previous node.
     data
-        Where the nodes' directories are made, and kept; else a temporary directory that is removed afterwards.
+        Where the nodes' directories are created and kept. Default: a temporary directory that is removed afterwards.
     loop
         The nodes' event loop.
     """
     if check and data is not None and not is_empty(data):
-        raise ConfigError(f"--data {data}: the proof starts from nothing: give a new or empty directory")
+        raise ConfigError(f"--data {data}: the check needs a fresh cluster: give a new or empty directory")
     if check and nodes < 3:
-        raise ConfigError(f"--nodes {nodes}: losing the leader needs others that take over: give 3 or more")
+        raise ConfigError(f"--nodes {nodes}: failover needs a surviving majority: give 3 or more")
     if strategy == "range":
         if shards not in (None, 1):
             raise ConfigError(
@@ -111,7 +111,7 @@ def demo(
         shards = 1
     changes = NodeChanges(add, lose)
     if changes != NodeChanges() and (shards is None or not check):
-        raise ConfigError("--add and --lose belong to the proof of a sharded cluster: give --shards 16 --check too")
+        raise ConfigError("--add and --lose apply to the check of a sharded cluster: give --shards 16 --check too")
     changes.check(nodes)
     http = can_serve_http() and not check
     with (
@@ -148,7 +148,7 @@ def kill(node: str, /) -> None:
     Parameters
     ----------
     node
-        Its name, such as n1.
+        The node's name, such as n1.
     """
     say(ask_running({"do": "kill", "node": node})["said"])
 
@@ -160,7 +160,7 @@ def start(node: str, /) -> None:
     Parameters
     ----------
     node
-        Its name, such as n1.
+        The node's name, such as n1.
     """
     say(ask_running({"do": "start", "node": node})["said"])
 

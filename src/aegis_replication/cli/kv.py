@@ -66,14 +66,14 @@ def put(
     Parameters
     ----------
     key
-        The key; made if it isn't there.
+        The key; created if it doesn't exist.
     value
         The new value.
     file
         Take the value from this file instead (- for standard input), byte for byte.
     consistency
-        Who must show the write before this returns: a majority has it on disk (quorum), and every voter shows it (all).
-        As the cluster is configured, if not given.
+        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
+        the cluster's setting.
     """
     new = _value(value, file)
     version = _with_client(target, lambda db: db.put(os.fsencode(key), new, consistency=consistency))
@@ -106,13 +106,12 @@ def get(
     key
         The key.
     consistency
-        one: any node that has caught up answers, perhaps with an older state, also without a majority; quorum: the
-        state as every acknowledged write left it; all: that, once every voter shows it. As the cluster is configured,
-        if not given.
+        one: a possibly stale read from any node that has caught up, even without a majority. quorum: a linearizable
+        read. all: as quorum, once the result is visible on every voter. Default: the cluster's setting.
     replica
-        Who answers: the leader, or any node once it has asked the leader how far it must know the log.
+        Which node serves the read: the leader, or any node after it has obtained the leader's read index.
     max_staleness
-        Any node may answer from what it knows, if it lacks nothing acknowledged more than so many seconds ago.
+        Allow any node to serve the read if its state is at most this many seconds stale.
     """
     item = _with_client(
         target,
@@ -146,8 +145,8 @@ def delete(
     prefix
         Remove all keys that begin with this. In a sharded cluster, each shard does so separately.
     consistency
-        Who must show the write before this returns: a majority has it on disk (quorum), and every voter shows it (all).
-        As the cluster is configured, if not given.
+        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
+        the cluster's setting.
     """
     if key is None and prefix is not None:
         return _delete_prefix(prefix, consistency, target, format)
@@ -189,23 +188,23 @@ def cas(
     value
         The new value.
     expect
-        The value that it must hold.
+        The expected value.
     expect_version
-        The version that it must have, as `kv get -o json` shows it.
+        The expected version, as `kv get -o json` shows it.
     absent
-        It must not be there; the same as --expect-version 0.
+        Require that the key doesn't exist; the same as --expect-version 0.
     file
         Take the new value from this file instead (- for standard input).
     consistency
-        Who must show the write before this returns: a majority has it on disk (quorum), and every voter shows it (all).
-        As the cluster is configured, if not given.
+        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
+        the cluster's setting.
     """
     if absent:
         if expect is not None or expect_version:
-            raise InvalidArgument("--absent goes with neither --expect nor --expect-version")
+            raise InvalidArgument("--absent can't be combined with --expect or --expect-version")
         expect_version = 0
     if expect is None and expect_version is None:
-        raise InvalidArgument("nothing is expected: give --expect VALUE, --expect-version N or --absent")
+        raise InvalidArgument("no condition is given: give --expect VALUE, --expect-version N or --absent")
     expected = None if expect is None else os.fsencode(expect)
     new = _value(value, file)
     swap = _with_client(
@@ -241,8 +240,8 @@ def incr(
     by
         How much to add.
     consistency
-        Who must show the write before this returns: a majority has it on disk (quorum), and every voter shows it (all).
-        As the cluster is configured, if not given.
+        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
+        the cluster's setting.
     """
     total = _with_client(target, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
     with report(f"{key} is {total} now"):
@@ -279,22 +278,22 @@ def list_(
     Parameters
     ----------
     prefix
-        Only keys that begin with this.
+        Only keys with this prefix.
     start
         Begin at this key.
     end
         End before this key.
     after
-        Begin behind this key: the last one of the part before.
+        Begin after this key, such as the last key of the previous page.
     limit
-        At most so many.
+        The maximum number of keys.
     keys_only
         Leave the values out.
     consistency
         As for `aegis kv get`.
     """
     if prefix and (start is not None or end is not None):
-        raise InvalidArgument("PREFIX goes with neither --start nor --end")
+        raise InvalidArgument("PREFIX can't be combined with --start or --end")
     if limit < 1:
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
     items, more = _with_client(target, lambda db: _read_range(db, prefix, start, end, after, limit, consistency))

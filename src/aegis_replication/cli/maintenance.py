@@ -22,7 +22,7 @@ drain_app = App(name="drain", help_epilogue=examples("aegis node drain n2", "aeg
 decommission_app = App(
     name="decommission",
     help_epilogue=examples(
-        "aegis node decommission n2 --dry-run", "aegis node decommission n2", "aegis node resume n2   # calls it off"
+        "aegis node decommission n2 --dry-run", "aegis node decommission n2", "aegis node resume n2   # cancels it"
     ),
 )
 resume_app = App(name="resume", help_epilogue=examples("aegis node resume n2"))
@@ -34,19 +34,20 @@ def drain(
 ) -> None:
     """Transfer all leadership away from NODE before maintenance. The node keeps its data.
 
-    With shards it stays drained until `aegis node resume`, also over restarts. Without, it hands over once.
+    With shards, it stays drained until `aegis node resume`, even across restarts. Without shards, leadership is
+    transferred once.
 
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
     order = Order(
         SetNodeState(node_id(node), "draining"),
         partial(Cluster.drain, node=node),
         steps_left=lambda overview: sum(row.leader == node for row in overview.shards),
         doing=f"draining {node}",
-        done=f"{node} leads nothing. The way back:  aegis node resume {node}",
+        done=f"{node} leads nothing. To undo:  aegis node resume {node}",
     )
 
     async def with_shards(db: Client) -> None:
@@ -56,7 +57,7 @@ def drain(
 
     async def without_shards(db: Client) -> str:
         if options.dry_run:
-            return f"{node} would hand over if it leads; nothing was changed (--dry-run)"
+            return f"{node} would transfer leadership if it leads; nothing was changed (--dry-run)"
         return f"{await Cluster(db).drain(node)} leads. In a cluster without shards {node} may be elected again"
 
     run(_by_kind(node, with_shards, without_shards, target, format))
@@ -68,19 +69,19 @@ def decommission(
 ) -> None:
     """Move all replicas of NODE to other nodes, then remove it from the cluster. It may be dead.
 
-    Until it is removed, `aegis node resume` calls that off. Without shards this is `aegis node remove`.
+    Until it is removed, `aegis node resume` cancels this. Without shards this is `aegis node remove`.
 
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
     order = Order(
         SetNodeState(node_id(node), "leaving"),
         partial(Cluster.decommission, node=node),
         steps_left=lambda overview: sum(row.replicas + 1 for row in overview.nodes if row.node == node),
         doing=f"decommissioning {node}",
-        done=f"{node} is no member any more: stop it. The way back: start it with an empty directory and --join",
+        done=f"{node} is no longer a member: stop it. To undo: start it with an empty directory and --join",
         undo=f"aegis node resume {node}",
     )
 
@@ -102,7 +103,7 @@ def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
 
     async def with_shards(db: Client) -> None:

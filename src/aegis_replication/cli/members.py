@@ -53,7 +53,7 @@ def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     _tell_refused(members)
     behind = _behind(members)
     if behind:
-        say(f"aegis: format {members.format} is written until all members know a newer one: {behind}")
+        say(f"aegis: format {members.format} is written until all members support a newer one: {behind}")
 
 
 @add_app.default
@@ -69,16 +69,16 @@ def add(
     """Add a node: it gets the log as a learner, and becomes a voter once it has caught up.
 
     Start it first, with an empty data directory:  aegis node start --name n4 --data ./n4 --join HOST:PORT
-    (that asks to be added by itself). What is so already stays as it is.
+    (which also requests the addition). This command is idempotent.
 
     Parameters
     ----------
     node
-        Its name and where its peers connect, such as n4=10.0.0.4:7481.
+        The node's name and peer address, such as n4=10.0.0.4:7481.
     learner
-        Let it stay a learner: it gets every entry and counts for nothing.
+        Keep the node as a learner, which replicates the log but doesn't vote.
     wait
-        Until it is a voter, or --timeout is over; it goes on by itself in any case.
+        Wait up to --timeout until the node is a voter. Either way, the change continues in the background.
     """
     name, address = _named(node)
     members = _change(
@@ -95,20 +95,20 @@ def add(
 
 @remove_app.default
 def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Remove a member; stop its process afterwards. Refused if no majority would remain.
+    """Remove a member; then stop it. A leader transfers leadership first. Refused if no majority would remain.
 
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
     before = _with_client(target, lambda db, _: db.members())
     if before.find(node) is None:
-        say(f"aegis: {node} is no member; nothing was changed")
+        say(f"aegis: {node} is not a member; nothing was changed")
         print_members(before, format)
         return
     members = _change(target, lambda db, _: db.remove_node(node))
-    say(f"aegis: {node} is no member any more: stop it")
+    say(f"aegis: {node} is no longer a member: stop it")
     with report("the change is made"):
         print_members(members, format)
 
@@ -120,7 +120,7 @@ def promote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
     _done(_change(target, lambda db, _: db.promote(node)), node, format)
 
@@ -132,7 +132,7 @@ def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
     Parameters
     ----------
     node
-        Its name.
+        The node's name.
     """
     _done(_change(target, lambda db, _: db.demote(node)), node, format)
 
@@ -141,16 +141,16 @@ def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
 def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Replace a voter with a new node in one change, once the new node has caught up. The old one may be down.
 
-    Start the new one first, with an empty data directory and --join. What is so already stays as it is.
+    Start the new one first, with an empty data directory and --join. This command is idempotent.
 
     Parameters
     ----------
     old
-        The voter that goes.
+        The voter to remove.
     new
-        The node that comes, and where its peers connect, such as n4=10.0.0.4:7481.
+        The new node's name and peer address, such as n4=10.0.0.4:7481.
     wait
-        Until it is done, or --timeout is over; it goes on by itself in any case.
+        Wait up to --timeout for completion. Either way, the change continues in the background.
     """
     name, address = _named(new)
     members = _change(
@@ -176,7 +176,7 @@ def _change(
     try:
         return _with_client(target, work, watched=watched)
     except KeyboardInterrupt:
-        say("aegis: a change that has begun goes on by itself: see aegis node list")
+        say("aegis: a change that has begun continues in the background: see aegis node list")
         raise
     except DeadlineExceeded as error:
         raise UnderWay(str(error)) from error
@@ -206,7 +206,7 @@ def _with_client(
                 members = await work(database, told)
             if is_begun:
                 if (row := members.find(watched)) is not None and row.role == "voter":
-                    shown.update(total)  # it was level at the end, whatever was told last
+                    shown.update(total)  # a voter has caught up, even if the last report lagged
                 shown.end()
             return members
 
@@ -217,7 +217,7 @@ def _done(members: MemberList, node: NodeId, format: Format) -> None:
     row = members.find(node)
     if row is None:
         raise UnknownMember(f"{node} was removed meanwhile")
-    what = {"joining": "is a learner, and a voter as soon as it has caught up", "leaving": "is on its way out"}
+    what = {"joining": "is a learner, and a voter as soon as it has caught up", "leaving": "is being removed"}
     say(f"aegis: {node} {what.get(row.role, f'is a {row.role}')}")
     _tell_refused(members)
     with report("the change is made"):
@@ -227,7 +227,7 @@ def _done(members: MemberList, node: NodeId, format: Format) -> None:
 def _tell_refused(members: MemberList) -> None:
     for row in members.members:
         if row.refused:
-            say(f"aegis: {members.leader} gives {row.node} no connection: {row.refused}")
+            say(f"aegis: {members.leader} refuses connections from {row.node}: {row.refused}")
 
 
 def _behind(members: MemberList) -> str:
@@ -236,7 +236,7 @@ def _behind(members: MemberList) -> str:
     if highest <= members.format:
         return ""
     return ", ".join(
-        f"{row.node} knows up to {row.format_highest}" if row.format_highest else f"{row.node} is not there to say"
+        f"{row.node} supports up to {row.format_highest}" if row.format_highest else f"{row.node} is unreachable"
         for row in members.members
         if row.format_highest <= members.format
     )

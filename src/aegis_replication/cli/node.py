@@ -29,7 +29,7 @@ from aegis_replication.transport.kinds import TransportKind
 
 app = App(
     name="node",
-    help="Run a node; see and change who the members are.",
+    help="Run a node; list and change the members.",
     help_epilogue=examples(
         "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
         "aegis node list",
@@ -37,18 +37,18 @@ app = App(
     ),
 )
 for _name, _text in (
-    ("list", "Who the members are, how far each is, and who leads."),
+    ("list", "List the members with their roles and replication lag."),
     ("add", "Add a node: a learner first, a voter once it has caught up."),
     ("remove", "Remove a node from the members."),
     ("promote", "Make a learner a voter."),
     ("demote", "Make a voter a learner."),
-    ("replace", "Put a new node in the place of a voter, in one change."),
+    ("replace", "Replace a voter with a new node, in one change."),
 ):
     app.command(f"aegis_replication.cli.members:{_name}_app", name=_name, help=_text)
 for _name, _text in (
-    ("drain", "Let other nodes lead, before a node is stopped for a while."),
+    ("drain", "Transfer leadership away from a node before maintenance."),
     ("decommission", "Move a node's replicas to others, then remove it."),
-    ("resume", "Call off drain or decommission."),
+    ("resume", "Cancel a drain or decommission."),
 ):
     app.command(f"aegis_replication.cli.maintenance:{_name}_app", name=_name, help=_text)
 
@@ -103,70 +103,71 @@ def start(
 ) -> int:
     """Run a node until SIGTERM or Ctrl-C; both leave everything acknowledged on disk.
 
-    Flags go before AEGIS_<SECTION>__<KEY> variables, those before the file; `aegis config show --origin` tells who won.
+    Flags override AEGIS_<SECTION>__<KEY> variables, which override the file; `aegis config show --origin` shows the
+    source of each value.
 
     Parameters
     ----------
     name
-        This node's name, such as n1; else that of the data directory.
+        This node's name, such as n1. Default: that of the data directory.
     data
-        The data directory; made if it isn't there. One process at a time.
+        The data directory; created if it doesn't exist. One process at a time.
     listen
-        Where clients connect.
+        The listen address for clients.
     peer_listen
-        Where the other nodes connect; else this node's own line in --peers, or where they did at its last start.
+        The listen address for peers. Default: this node's entry in --peers, or the address of its last start.
     advertise
-        Where clients are told to connect; else as --listen.
+        The address advertised to clients. Default: --listen.
     peer_advertise
-        Where the other nodes are told to connect; else as --peer-listen.
+        The address advertised to peers. Default: --peer-listen.
     peers
-        The voters of a new cluster, this node too: n1=HOST:PORT,n2=HOST:PORT,... Afterwards the data directory knows
-        them: leave it out, and a disk that went missing is noticed.
+        Bootstrap a cluster with these voters, including this node: n1=HOST:PORT,n2=HOST:PORT,... The data directory
+        stores them. Omit this option on later starts, so that a missing disk is detected.
     join
-        Instead of --peers, a new node's: client addresses of a cluster that is to add it, HOST:PORT,...
+        Instead of --peers: join the cluster at these client addresses, HOST:PORT,...
     shards
-        With --peers: spread the keys of the new cluster over so many shards. Give all founders the same number.
+        With --peers: spread the keys of the new cluster over this many shards. Give all initial voters the same number.
     strategy
         With --peers: shard the new cluster by a hash of each key, or by ranges of keys, beginning with one shard.
     host
-        The machine that this node runs on; else its host name. Replicas of a shard are spread over hosts.
+        The machine that this node runs on. Default: its host name. Replicas of a shard are spread over hosts.
     zone
         The rack or zone that this node stands in. Replicas of a shard are spread over zones.
     http
-        Where probes and Prometheus connect, such as 127.0.0.1:7482; nowhere unless given.
+        The listen address for probes and Prometheus, such as 127.0.0.1:7482. Default: disabled.
     transport
-        How peers and clients talk to this node; tcp unless given. both: as grpc, and clients may speak TCP too.
+        The transport for peers and clients. Default: tcp. both: as grpc, and clients may speak TCP too.
     learner
-        With --join: stay a learner, which gets every entry and counts for nothing.
+        With --join: stay a learner, which replicates the log but doesn't vote.
     priority
-        Leadership goes to the node with the highest that has caught up; 0: never to this one.
+        Election priority. The caught-up node with the highest priority leads; 0: this node never leads.
     cluster
-        The cluster's name: nodes of another one are refused. Else that of the data directory or of the cluster to
+        The cluster's name: nodes of another one are refused. Default: that of the data directory or of the cluster to
         join; aegis for a new cluster.
     config
         A configuration file (TOML).
     loop
         The event loop; auto takes uvloop where it is installed.
     tls
-        With --tls-cert, require unless given; prefer takes plain connections too, while a cluster turns TLS on.
+        The TLS mode. Default with --tls-cert: require. prefer also accepts plaintext, for migrating a cluster to TLS.
     tls_cert
         This node's certificate, such as certs/n1.crt from `aegis cert node n1`. Read again when it changes.
     tls_key
-        The private key; else the .key file beside --tls-cert.
+        The private key. Default: the .key file beside --tls-cert.
     tls_ca
-        The trusted authorities; else ca.crt beside --tls-cert.
+        The trusted authorities. Default: ca.crt beside --tls-cert.
     tls_client_cert
-        Whether clients must show a certificate; optional is for clusters whose users have tokens.
+        Whether clients must present a certificate; optional is for clusters whose users have tokens.
     join_token_file
         With --join and no certificate, if the cluster has users: a file with an admin's token.
     rescue_token_file
-        When all admins' tokens are lost: a file with a new token, which this node takes for an admin's.
+        When all admins' tokens are lost: a file with a new token, which this node accepts as an admin's.
     insecure
-        Allow other than loopback addresses although TLS isn't required.
+        Allow non-loopback addresses even if TLS isn't required.
     log_level
-        How much to tell on stderr; info is one line per change of state.
+        The verbosity of the log on stderr; info is one line per change of state.
     log_format
-        Lines for people, or one JSON object a line, its fields beside the message.
+        Plain text, or one structured JSON object per line.
     """
     if not __debug__:
         raise ConfigError(
@@ -270,7 +271,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         return exit_codes.ERROR
     failed.cancel()
     if not await node.drain() and node.has_successors:
-        tell(node.id, "leads still, nobody took over: the others elect a leader when it is gone")
+        tell(node.id, "could not transfer leadership: the others will elect a leader after it stops")
     await node.stop()
     if http is not None:
         await http.stop()

@@ -100,7 +100,7 @@ def _json_hint(text: str) -> str:
         case "[":
             return 'is it a JSON array? Write one object a line, as  jq -c ".[]"  does'
         case "{" | "}":
-            return "write one object a line, with nothing behind it, as  jq -c .  does"
+            return "write one object a line, with nothing after it, as  jq -c .  does"
     return "write one object a line; if this is CSV, say so with --as csv"
 
 

@@ -37,10 +37,10 @@ def recover(
 ) -> None:
     """After the permanent loss of a majority, make one survivor the only voter. May lose acknowledged writes.
 
-    Without --unsafe it changes nothing and shows what each directory knows: take the one with the highest last term,
-    then index. Nodes must not run on them.
+    Without --unsafe it changes nothing and shows each directory's log position: choose the one with the highest last
+    term, then index. The nodes must be stopped.
 
-    With shards, name all survivors, also with --unsafe. They become the only nodes, and each shard goes on from its
+    With shards, name all survivors, also with --unsafe. They become the only nodes, and each shard continues from its
     best copy among them.
 
     Parameters
@@ -48,11 +48,11 @@ def recover(
     directories
         Data directories of stopped nodes of one cluster; without shards, exactly one with --unsafe.
     unsafe
-        Do it.
+        Perform the recovery.
     abandon
         Shards that no survivor holds and that are to begin empty, such as 5,7.
     yes
-        Don't ask for the node's name first; with shards, the cluster's.
+        Skip the prompt for the node's name (with shards, the cluster's name).
     """
     if directories and _is_sharded(directories[0]):
         if unsafe:
@@ -101,7 +101,7 @@ def _warn(survivor: Survivor) -> None:
         say(f"aegis: {known} {survivor.last_term}, and is the only voter already: nothing is lost by doing it again.")
         return
     say(f"aegis: {known} {survivor.last_term}.")
-    say(f"  What only {lost} had after that is lost, also if it was acknowledged.")
+    say(f"  What only {lost} had after that is lost, even if it was acknowledged.")
     say("  Entries that were never acknowledged may become part of the state.")
     say(f"  Only the CRDT objects of {survivor.node} stay: first save those of others by `aegis crdt export`.")
     say("  Never start the directories of the lost nodes again: move them away.")

@@ -16,7 +16,7 @@ from aegis_replication.hash.model import checked_node
 
 app = App(
     name="ring",
-    help="Plan where keys live, without a cluster.",
+    help="Plan key placement, without a cluster.",
     help_epilogue=examples(
         "aegis ring plan n1 n2 n3 --add n4",
         "aegis ring lookup user:123 --nodes n1,n2,n3",
@@ -59,9 +59,9 @@ def plan(
     Parameters
     ----------
     specs
-        Nodes: an id, and after it what is known of it, as in n1@zone=eu@host=h7@weight=2.
+        Node ids with optional labels and weights, as in n1@zone=eu@host=h7@weight=2.
     nodes
-        Instead: how many, named n1, n2, ..., or nodes with commas between.
+        Instead: how many, named n1, n2, ..., or a comma-separated list of nodes.
     add
         A node that joins; may be repeated.
     remove
@@ -69,11 +69,11 @@ def plan(
     algorithm
         How keys are placed.
     vnodes
-        Points of a node of weight 1, for ring and bounded_load.
+        Virtual nodes per unit of weight, for ring and bounded_load.
     replicas
         Copies of each key, for what a change moves.
     spread
-        Labels whose values the copies should differ in, the widest first, with commas between: zone,host.
+        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
     """
     before = _placement(algorithm, [*_nodes(specs), *_listed(nodes)], vnodes)
     if not before.nodes:
@@ -109,19 +109,19 @@ def diff(
     Parameters
     ----------
     before
-        How many nodes, named n1, n2, ..., or nodes with commas between, as in n1@zone=eu,n2@zone=us@weight=2.
+        How many nodes, named n1, n2, ..., or a comma-separated list of nodes, as in n1@zone=eu,n2@zone=us@weight=2.
     after
-        The same, for the goal.
+        The nodes after the change, in the same form.
     algorithm
         How keys are placed.
     after_algorithm
         How they are placed afterwards, if differently.
     vnodes
-        Points of a node of weight 1, for ring and bounded_load.
+        Virtual nodes per unit of weight, for ring and bounded_load.
     replicas
         Copies of each key.
     spread
-        Labels whose values the copies should differ in, the widest first, with commas between: zone,host.
+        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
     """
     old = _placement(algorithm, _listed(before), vnodes)
     new = _placement(after_algorithm or algorithm, _listed(after), vnodes)
@@ -154,17 +154,17 @@ def lookup(
     keys
         The keys.
     nodes
-        How many nodes, named n1, n2, ..., or nodes with commas between, as in n1@zone=eu,n2@zone=us.
+        How many nodes, named n1, n2, ..., or a comma-separated list of nodes, as in n1@zone=eu,n2@zone=us.
     algorithm
         How keys are placed.
     vnodes
-        Points of a node of weight 1, for ring and bounded_load.
+        Virtual nodes per unit of weight, for ring and bounded_load.
     replicas
         Copies of each key.
     spread
-        Labels whose values the copies should differ in, the widest first, with commas between: zone,host.
+        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
     why
-        Say step by step how each key came to its node.
+        Explain each key's placement step by step.
     """
     if not keys:
         raise InvalidArgument("no keys: name some, as in  aegis ring lookup user:123 --nodes 3")
@@ -315,7 +315,7 @@ def _listed(text: str) -> list[Node]:
     if _NUMBER.fullmatch(text.strip()):
         count = float(text)
         if not count.is_integer() or not 1 <= count <= NODES_MAX:
-            raise InvalidArgument(f"{text} nodes: give 1 to {NODES_MAX:,}, or their names with commas between")
+            raise InvalidArgument(f"{text} nodes: give 1 to {NODES_MAX:,}, or their names separated by commas")
         return [Node(f"n{index}") for index in range(1, int(count) + 1)]
     return _nodes(part.strip() for part in re.split("[,;]", text) if part.strip())
 

@@ -28,7 +28,7 @@ from aegis_replication.shard.map import ShardMap
 
 app = App(
     name="shard",
-    help="Where shards and keys are; move, split and balance them.",
+    help="Inspect, move, split and rebalance shards.",
     help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
 )
 
@@ -79,11 +79,11 @@ def move(
     Parameters
     ----------
     shard
-        Its number, as `aegis shard map` shows it.
+        The shard number, as `aegis shard map` shows it.
     old
-        A node that holds it.
+        The source node.
     new
-        A node that doesn't.
+        The destination node, which must not hold the shard yet.
     """
     if not 0 <= shard < 2**32:
         raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
@@ -116,9 +116,9 @@ def split(
     Parameters
     ----------
     shard
-        Its number, as `aegis shard map` shows it.
+        The shard number, as `aegis shard map` shows it.
     at
-        The key at which the new shard begins; it needn't exist. Else the middle of the shard's bytes.
+        The key at which the new shard begins; it needn't exist. Default: the middle of the shard's bytes.
     """
     if not 0 <= shard < 2**32:
         raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
@@ -175,9 +175,9 @@ def policy(
     auto_rebalance
         Whether replicas and leaders are moved for balance. Repair goes on without it.
     replace_after
-        For how long a node may be silent before its replicas are made anew on others, such as 90s, 30min or 2h.
+        How long a node may be unreachable before its replicas are rebuilt elsewhere, such as 90s, 30min or 2h.
     split_bytes
-        The size of keys and values above which a shard splits by itself, such as 64MiB; 0: never.
+        The size of keys and values above which a shard splits automatically, such as 64MiB; 0: never.
     """
     request = SetPolicy(
         None if auto_rebalance is None else auto_rebalance in ("on", "true"),

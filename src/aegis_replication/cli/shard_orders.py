@@ -18,7 +18,7 @@ from aegis_replication.cli.shard_output import counted, print_steps, say_notes, 
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
 
-_GOES_ON = "it goes on by itself: see aegis shard map"
+_GOES_ON = "it continues in the background: see aegis shard map"
 
 
 @Parameter(name="*")
@@ -48,7 +48,7 @@ class Order:
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"
     done: str  # the sentence at the end
-    undo: str = ""  # the command that calls it off
+    undo: str = ""  # the command that cancels it
     forecast: str = ""  # the sentence of a dry run; "": how much would move
 
 
@@ -67,7 +67,7 @@ async def execute(db: Client, order: Order, options: WaitOptions, output: str) -
         say_notes(overview)
         return overview
     if order.undo:
-        say(f"aegis: {order.doing}; to call it off:  {order.undo}")
+        say(f"aegis: {order.doing}; to cancel:  {order.undo}")
     if options.wait:
         overview, outcome = await _follow(db, order, options.within), order.done
     else:

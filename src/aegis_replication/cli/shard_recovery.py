@@ -55,7 +55,7 @@ def _warn(plan: ShardRecovery) -> None:
     say(f"aegis: cluster {plan.cluster} would go on with {', '.join(plan.nodes)}{without}.")
     for state, text in (
         ("complete", "Shards that keep all acknowledged writes"),
-        ("unsure", "Shards that lose what only the lost nodes had, also if it was acknowledged"),
+        ("unsure", "Shards that lose what only the lost nodes had, even if it was acknowledged"),
         ("missing", "Shards that no survivor holds, and that lose all keys"),
     ):
         if shards := plan.shards(state):

@@ -48,7 +48,7 @@ def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> I
             if replica["leader"] is None and node["node"] in leaders.get(shard, {}).get("voters", ())
         ]
         if apart:
-            yield f"{node['node']} follows no leader in {named_shards(apart)}: see in its log whom it can't reach"
+            yield f"{node['node']} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
 
 
 def _state(row: NodeRow) -> str:

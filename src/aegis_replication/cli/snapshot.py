@@ -27,7 +27,7 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 
 app = App(
     name="snapshot",
-    help="Look into the snapshots of a stopped node and into backups; restore a backup.",
+    help="Inspect the snapshots of a stopped node and backups; restore a backup.",
     help_epilogue=examples(
         "aegis snapshot inspect orders.backup",
         "aegis snapshot list ./n1",
@@ -73,7 +73,7 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     Parameters
     ----------
     path
-        A snapshot file, or the data directory of a node that is not running: then its newest.
+        A snapshot file, or the data directory of a node that is not running (uses its newest snapshot).
     """
     if path.is_dir():
         with Inspection(path) as inspection:
@@ -97,7 +97,7 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
     Parameters
     ----------
     path
-        A backup, a snapshot file, or the data directory of a node that is not running: then its newest.
+        A backup, a snapshot file, or the data directory of a node that is not running (uses its newest snapshot).
     """
     if path.is_dir():
         with Inspection(path) as inspection:
@@ -140,7 +140,9 @@ def _open(path: Path) -> SnapshotReader:
     refuse_stream(path)
     with path.open("rb") as file:
         if file.read(len(MAGIC)) != MAGIC:
-            raise InvalidArgument(f"{path} is no backup or snapshot, or its first bytes are damaged: name another file")
+            raise InvalidArgument(
+                f"{path} is not a backup or snapshot, or its first bytes are damaged: name another file"
+            )
     return SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))
 
 

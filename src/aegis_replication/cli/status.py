@@ -60,7 +60,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     Problems include a missing leader, a node that doesn't follow the leader, diverged replicas, and under-replicated
     shards.
     """
-    load_credentials(target.tls())  # bad files are the caller's mistake, not a trouble of each node
+    load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
     nodes = ask_all(
         target.addresses(),
         timeout=min(target.timeout, 5.0),
@@ -168,11 +168,11 @@ def _follower_problems(nodes: list[dict[str, Any]], leader: str, locked_out: lis
         if group["role"] == "leader" and _has_majority(nodes, name):
             found.append(
                 f"{name} leads a cluster of its own ({', '.join(group['voters'])}) beside that of {leader}: one of the "
-                "two was begun by mistake, and what is written there is missing here"
+                "two was bootstrapped by mistake, and what is written there is missing here"
             )
         elif name not in members and group.get("membership") == "voter" and group["leader"] != leader:
             found.append(
-                f"{name} takes itself for a voter, and {leader} doesn't: it was removed while it was away, or is from "
+                f"{name} considers itself a voter, and {leader} doesn't: it was removed while it was away, or is from "
                 "before a recovery or of another cluster. Stop it, and empty its directory before it joins again"
             )
         elif name in members and name not in locked_out and group["leader"] != leader:
@@ -259,9 +259,11 @@ def _held_back(rows: list[dict[str, Any]]) -> str:
     written = max((row["format"] for row in known), default=0)
     if highest <= written:
         return ""
-    behind = [f"{row['node']} knows up to {row['format_highest']}" for row in known if row["format_highest"] <= written]
-    behind += [f"{_named(row)} is not there to say" for row in rows if row not in known]
-    return f"format {written} is written until all members know {written + 1}: {', '.join(behind)}" if behind else ""
+    behind = [
+        f"{row['node']} supports up to {row['format_highest']}" for row in known if row["format_highest"] <= written
+    ]
+    behind += [f"{_named(row)} is unreachable" for row in rows if row not in known]
+    return f"format {written} is written until all members support {written + 1}: {', '.join(behind)}" if behind else ""
 
 
 def _mixed_python(rows: list[dict[str, Any]]) -> str:

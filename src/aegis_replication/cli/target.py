@@ -24,7 +24,7 @@ class Target:
     """The connection options: endpoints, timeout and credentials."""
 
     endpoints: Annotated[str, Parameter(env_var="AEGIS_ENDPOINTS")] = DEFAULT_ENDPOINTS
-    """Client addresses of some nodes, host:port with commas between; the leader is found from there.
+    """Client addresses of some nodes, host:port separated by commas; the leader is found from there.
 
     For gRPC, begin with grpc://. A running `aegis demo` that has the default address is found with all its nodes."""
 
@@ -35,16 +35,16 @@ class Target:
     """Request timeout in seconds."""
 
     tls_cert: Annotated[str, Parameter(env_var="AEGIS_TLS_CERT", show_default=False)] = ""
-    """Connect with TLS and show this certificate, such as certs/alice.crt."""
+    """Connect with TLS and present this certificate, such as certs/alice.crt."""
 
     tls_key: Annotated[str, Parameter(env_var="AEGIS_TLS_KEY", show_default=False)] = ""
-    """The private key; else the .key file beside --tls-cert."""
+    """The private key. Default: the .key file beside --tls-cert."""
 
     tls_ca: Annotated[str, Parameter(env_var="AEGIS_TLS_CA", show_default=False)] = ""
-    """Connect with TLS and trust these authorities; else ca.crt beside --tls-cert."""
+    """Connect with TLS and trust these authorities. Default: ca.crt beside --tls-cert."""
 
     token_file: Annotated[str, Parameter(env_var="AEGIS_TOKEN_FILE", show_default=False)] = ""
-    """A file with a user's token; else the variable AEGIS_TOKEN may hold one."""
+    """A file with a user's token. Default: the token in AEGIS_TOKEN."""
 
     insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False
     """Send the token to other machines without TLS."""

@@ -58,20 +58,20 @@ def import_file(
 
     JSON lines: {"key": "...", "value": "..."}; bytes that aren't text as "key_base64", "value_base64"; other fields are
     left out. CSV: the first line names the columns, the same four names, with commas, semicolons, tabs or | between.
-    If it stops early, it says from which line to go on; putting a line again does no harm.
+    If the import stops early, it prints the line to resume from. Importing a line is idempotent.
 
     Parameters
     ----------
     file
         The file, or - for standard input.
     form
-        What the file holds, where its name doesn't end in .jsonl or .csv.
+        The file format, if its name doesn't end in .jsonl or .csv.
     encoding
         The text's encoding, such as cp1252, where it is neither UTF-8 nor marked as UTF-16.
     from_line
-        Skip what stands before this line.
+        Start at this line.
     in_flight
-        Writes under way at once.
+        The number of concurrent writes.
     """
     if from_line < 1:
         raise InvalidArgument(f"--from-line {from_line}: lines are counted from 1")
@@ -121,7 +121,7 @@ class _Import:
             self._print_resume_hint("before it stopped:")
             raise group.exceptions[0] from None
         except BadLine:
-            self._print_resume_hint("before the line below: mend it, then")
+            self._print_resume_hint("before the line below: fix it, then")
             raise
         except (KeyboardInterrupt, asyncio.CancelledError):
             self._print_resume_hint("before the interruption:")
@@ -188,17 +188,16 @@ def export_file(
 ) -> None:
     """Write every key and value as JSON lines that `aegis import` reads back.
 
-    Each part of the file holds what every acknowledged write left there when it was read; writes that go on meanwhile
-    may or may not be in it.
+    Each page of keys is read linearizably, but the export is not a snapshot: it may miss concurrent writes.
 
     Parameters
     ----------
     file
-        Where to write it, whole or not at all, readable by its owner only; else standard output.
+        The output file, written atomically and readable by its owner only. Default: standard output.
     prefix
-        Only keys that begin with this.
+        Only keys with this prefix.
     force
-        Write over an existing file.
+        Overwrite an existing file.
     """
     if file is not None:
         check_export_name(file)

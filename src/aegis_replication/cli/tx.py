@@ -14,7 +14,7 @@ from aegis_replication.cli.target import TARGET, Target
 
 app = App(
     name="tx",
-    help="Transactions over shards that hold locks; settle one.",
+    help="Inspect and resolve cross-shard transactions.",
     help_epilogue=examples("aegis tx list", "aegis tx show ID", "aegis tx resolve ID"),
 )
 
@@ -30,7 +30,7 @@ def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         rows = [_row(each) for each in found.transactions]
         print_rows(rows, format.output, columns=("id", "state", "age_ms", "shards", "locks"))
     elif not found.silent_shards:
-        say("no transaction is unsettled")
+        say("there are no unresolved transactions")
     return _name_silent_shards(found)
 
 
@@ -88,7 +88,7 @@ def _row(transaction: UnsettledTransaction) -> dict[str, Any]:
 
 def _not_found(id: str) -> int:
     """Say that no shard knows a transaction, and return the exit code."""
-    say(f"aegis: no shard holds anything of transaction {id}: it is settled, or never was")
+    say(f"aegis: no shard holds anything of transaction {id}: it is resolved, or never existed")
     return exit_codes.NOT_FOUND
 
 

@@ -33,7 +33,7 @@ def usage_text(error: Any) -> str:
             text = _unknown_option(error, takes_text=chain.startswith(("aegis kv ", "aegis shard lookup")))
         case "UnusedCliTokensError":
             words = " ".join(map(repr, error.unused_tokens))
-            text = f"{words}: more words than the command takes: is an option misspelled, or are quotes missing?"
+            text = f"{words}: too many arguments: is an option misspelled, or are quotes missing?"
         case _:
             text = " ".join(str(error).split())
     return f"{text} (see `{chain} --help`)"
@@ -57,7 +57,7 @@ def _unknown_option(error: Any, *, takes_text: bool) -> str:
     name = (error.token.keyword or error.token.value).partition("=")[0]
     options = [each for argument in error.argument_collection if argument.parse for each in argument.names]
     if name in options:
-        return f"{name} stands behind --, where nothing is an option: put it before"
+        return f"{name} comes after --, which ends the options: put it before"
     text = f"unknown option {name}"
     positional = "FILE" if name == "--config" and "config" in error.command_chain else name.lstrip("-").upper()
     if positional in options:

@@ -58,44 +58,45 @@ def verify(
 ) -> int:
     """Start local nodes, inject faults under client load, heal the cluster, and check the results for consistency.
 
-    The exit code is 0 only if there is one and all nodes became level again; 1 also when that can't be decided.
+    The exit code is 0 only if the check passes and all nodes catch up. An undecided check exits with 1.
 
     Parameters
     ----------
     local
-        How many nodes to start on this machine.
+        The number of local nodes to start.
     shards
-        Divide the keys among so many shards.
+        Divide the keys among this many shards.
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
         between accounts, or add all of them up; crdt = a counter and a set as objects, at changing nodes.
     seconds
-        How long they do it.
+        The duration of the workload.
     faults
-        Which faults strike, with commas between, or all, or none.
+        The faults to inject, separated by commas, or all, or none.
         Processes: kill (SIGKILL and restart, of one or all), absence (killed for a good part of the run), pause
         (SIGSTOP for 1 to 20 election timeouts), few-files (no file or connection more can be opened), flood (ten times
         what a leader may take). Links: partition (held, reset, one-way and flapping), slow-link. Disks: slow-disk,
         stalled-disk (flushes of 2 to 6 s), full-disk, unreadable-disk, wiped-disk. Clocks: clock (the wall clock's
         jumps and rates), drift (that of deadlines, with leases on). Members: members (replaced, added, removed).
     seed
-        Draws faults and requests.
+        The random seed for faults and requests.
     clients
-        Each sends one request at a time.
+        The number of clients. Each sends one request at a time.
     keys
         How many registers (5 if not given), or accounts (20).
     history
         Write all requests and answers to this file, as JSON lines.
     check
-        Judge the history in this file; nothing is started.
+        Check the history in this file; nothing is started.
     transport
-        How nodes and clients talk to each other.
+        The transport between nodes and clients.
     loop
         The nodes' event loop.
     data
-        Where the nodes' directories and logs are made, and kept; else a temporary directory that is removed afterwards.
+        Where the nodes' directories and logs are created and kept. Default: a temporary directory that is removed
+        afterwards.
     quiet
-        Don't tell of each fault.
+        Don't print each fault.
     """
     if check is not None:
         return _check(check, format.output)
@@ -140,7 +141,7 @@ def _check_writable(history: Path) -> None:
 def _check(path: Path, output: str) -> int:
     recorded = load_history(path)
     if not recorded.records:
-        raise InvalidArgument(f"{path} holds no request: there is nothing to judge")
+        raise InvalidArgument(f"{path} holds no request: there is nothing to check")
     judgement = judge(recorded)
     print_record(
         {
@@ -182,7 +183,7 @@ def _directory(data: Path | None) -> Iterator[Path]:
         with tempfile.TemporaryDirectory(prefix="aegis-verify-", ignore_cleanup_errors=True) as name:
             yield Path(name)
     elif data.exists() and any(data.iterdir()):
-        raise InvalidArgument(f"--data {data}: a verification starts from nothing: give a new or empty directory")
+        raise InvalidArgument(f"--data {data}: a verification needs a fresh cluster: give a new or empty directory")
     else:
         data.mkdir(parents=True, exist_ok=True)
         yield data

@@ -22,7 +22,7 @@ Flag = Annotated[bool, Parameter(negative=())]
 
 app = App(
     name="wal",
-    help="Look into the log of a stopped node.",
+    help="Inspect the log of a stopped node.",
     help_epilogue=examples("aegis wal verify ./n1", "aegis wal dump ./n1 --limit 20"),
 )
 
@@ -50,9 +50,9 @@ def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format
     directory
         The data directory of a node that is not running.
     first
-        Leave out so many records from the front.
+        The number of records to skip.
     limit
-        At most so many records.
+        The maximum number of records.
     """
     if first < 0 or (limit is not None and limit < 1):
         raise InvalidArgument("--first and --limit count records: give 0 or more, and 1 or more")
@@ -66,7 +66,7 @@ def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format
 def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
     """Read and check every record and every snapshot; exit code 1 when something is damaged.
 
-    An unfinished last write is no damage: the node cuts it off at its next start.
+    A torn last write is not damage: the node truncates it at its next start.
 
     Parameters
     ----------
@@ -96,20 +96,20 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
 def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
     """Quarantine a damaged data directory, so that its node can rejoin the cluster empty.
 
-    For a node that refuses to start since its log or its identity is damaged beyond repair, and only while a majority
-    of the others is well: what no other node holds is lost with it. Nothing is deleted. After a crash, call it again.
+    Use this if a node's log or identity is damaged beyond repair, and only while a majority of the others is healthy:
+    data that no other node holds is lost. Nothing is deleted. After a crash, call it again.
 
     Parameters
     ----------
     directory
         The data directory of a node that is not running.
     yes
-        Don't ask.
+        Skip the confirmation prompt.
     """
     stamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     found = move_aside(directory, stamp, is_to_change=False)
     say(f"aegis: {directory}: log, snapshots and identity of node {found.node} of cluster {found.cluster} move to")
-    say(f"  {found.kept_in}. The node forgets its votes and its data: it must be removed and added anew.")
+    say(f"  {found.kept_in}. The node forgets its votes and its data: it must be removed and added again.")
     if found.is_sharded:
         say("  Each of its shards needs a majority on the other nodes, or is lost: look at `aegis shard map` first.")
     node = "NODE" if found.node == "?" else found.node  # its identity is what is damaged

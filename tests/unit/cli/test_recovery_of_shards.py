@@ -68,7 +68,7 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
     ran = recover(aegis, "n1", "n2", "n3")
 
     assert [row["group"] for row in ran.json["groups"] if row["state"] != "complete"] == [4, 5]
-    assert "also if it was acknowledged: 4, 5." in ran.err
+    assert "even if it was acknowledged: 4, 5." in ran.err
     assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
 
 

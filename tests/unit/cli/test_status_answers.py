@@ -154,8 +154,8 @@ def test_the_format_and_who_holds_back_the_next_are_shown(aegis, nodes):
     equal = aegis("status", "--endpoints", "h:1,h:2,h:3")
 
     assert [(row["format"], row["format_highest"]) for row in rows] == [(1, 2), (1, 1), (1, 2)]
-    assert "format 1 is written until all members know 2: n2 knows up to 1\n" in table.err
-    assert "format 1 is written until all members know 2: n2 is not there to say\n" in without.err
+    assert "format 1 is written until all members support 2: n2 supports up to 1\n" in table.err
+    assert "format 1 is written until all members support 2: n2 is unreachable\n" in without.err
     assert "is written until" not in equal.err
 
 
@@ -202,7 +202,7 @@ def test_a_node_from_before_a_recovery_that_came_back_is_a_trouble(aegis, nodes)
     ran = shown(aegis, "h:1", "h:2")
 
     assert ran.code == 7
-    assert any(each.startswith("n2 takes itself for a voter, and n1 doesn't") for each in ran.json["troubles"])
+    assert any(each.startswith("n2 considers itself a voter, and n1 doesn't") for each in ran.json["troubles"])
 
 
 def test_a_node_that_is_refused_says_why_when_nobody_else_answers(aegis, nodes):

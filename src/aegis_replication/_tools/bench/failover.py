@@ -28,7 +28,7 @@ How: TypeAlias = Literal["kill", "stop", "blackhole"]
 WRITE_SECONDS: Final = 30.0
 CATCH_UP_SECONDS: Final = 60.0
 _PAUSE_SECONDS: Final = 0.005  # of a writer between two writes: a steady stream, far from saturation
-_CALM_SECONDS: Final = 0.5  # at the most, between level and the next fault: it meets any phase of the heartbeat
+_CALM_SECONDS: Final = 0.5  # maximum random delay before a fault, to cover all phases of the heartbeat
 _POLL_SECONDS: Final = 0.05
 
 _SETTINGS: Final = {
@@ -55,7 +55,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
 async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
     """Run all rounds and return the metrics. Raises AegisError if the cluster fails to start or recover."""
     if bench.local < 3:
-        raise ConfigError(f"--local {bench.local}: losing the leader needs others that take over: give 3 or more")
+        raise ConfigError(f"--local {bench.local}: failover needs a surviving majority: give 3 or more")
     if not 1 <= bench.rounds <= 10_000 or not 1 <= bench.clients <= 100:
         raise ConfigError("--rounds must be 1 to 10,000, --clients 1 to 100: try --rounds 30 --clients 4")
     async with AsyncExitStack() as stack:
@@ -282,7 +282,7 @@ class _Rounds:
             ):
                 return leaders.pop(), terms.pop()
             await asyncio.sleep(_POLL_SECONDS)
-        raise Unavailable(f"the nodes are not level after {CATCH_UP_SECONDS:.0f} s: {groups}")
+        raise Unavailable(f"the nodes have not caught up after {CATCH_UP_SECONDS:.0f} s: {groups}")
 
     async def _groups(self, besides: NodeId = "") -> dict[NodeId, dict[str, Any]]:
         """Return the home group's status on each reachable node except `besides`, which may be paused."""

@@ -66,7 +66,7 @@ def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[
 def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> Iterator[LocalProcesses]:
     """Start the nodes of `bench`, yield them when all groups have their leaders, and remove them afterwards."""
     if sharding := local_sharding(bench.shards, bench.local):
-        sharding = msgspec.structs.replace(sharding, split_bytes=0)  # the figures are of this number of shards
+        sharding = msgspec.structs.replace(sharding, split_bytes=0)  # keep the number of shards fixed
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
         LocalProcesses(
@@ -140,7 +140,9 @@ def measure(
     before, terms_before = ask_status(address, tls=tls, login=bench.login), leaders.total("term")
     filesystem = before["disk"]["filesystem"]
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
-        raise ConfigError(f"the data directory is on {filesystem}, which keeps nothing: name one on a disk with --data")
+        raise ConfigError(
+            f"the data directory is on {filesystem}, which is not durable: name one on a disk with --data"
+        )
     plan = LoadPlan(
         leaders=leaders,
         clients=bench.clients,

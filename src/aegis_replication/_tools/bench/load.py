@@ -112,7 +112,7 @@ class _Link:
         self.socket = self.connection.socket
         self.buffer = b""
         self.packets: list[bytes] = []  # requests that are made, to be sent together
-        self.unsent = b""  # what the socket had no room for
+        self.unsent = b""  # bytes that didn't fit the send buffer
 
 
 class _Client:
@@ -259,7 +259,7 @@ class Load:
             after = position + 4 + size
             if after > end:
                 break
-            if not sequence:  # a sign of life
+            if not sequence:  # a keepalive
                 position = after
                 continue
             if status != wire.OK:
@@ -332,7 +332,7 @@ def main() -> None:
     """Read a plan, run it, print the result."""
     plan = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=LoadPlan)
     if plan.value_bytes < 8:
-        raise SystemExit("a value of fewer than 8 bytes can't be told from another: use --value-bytes 8 or more")
+        raise SystemExit("a value of fewer than 8 bytes can't identify its write: use --value-bytes 8 or more")
     sys.stdout.buffer.write(msgspec.msgpack.encode(Load(plan).run()))
 
 

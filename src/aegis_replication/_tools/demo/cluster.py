@@ -20,7 +20,7 @@ _BLOCK = 100
 _PORTS_FILE = "ports.json"
 _SHARDS_FILE = "shards"  # holds their number, or "range"; a demo without shards has no such file
 _SHARDED_NODES_MAX = 9
-_RANGE_SPLIT_BYTES = 2 * 1024 * 1024  # so that the records of the proof fill several shards
+_RANGE_SPLIT_BYTES = 2 * 1024 * 1024  # so that the records of the check fill several shards
 
 
 def demo_cluster(
@@ -48,7 +48,7 @@ def demo_cluster(
     if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
     if not sharding and nodes not in (1, 3, 5, 7):
-        raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even node more adds no safety")
+        raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even number adds no fault tolerance")
     ports = _remembered_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
     if port not in (None, ports[0]):
         raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: leave --port out")

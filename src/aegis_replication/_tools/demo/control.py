@@ -98,7 +98,7 @@ class Control:
             await writer.drain()
             writer.close()
             await writer.wait_closed()
-        except OSError:  # who asked has gone
+        except OSError:  # the client has disconnected
             pass
 
 

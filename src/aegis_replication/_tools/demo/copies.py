@@ -20,8 +20,8 @@ class Copies(msgspec.Struct, frozen=True):
     """The comparison of one group's replicas. `index` is the last entry that a majority holds."""
 
     index: LogIndex
-    reached: dict[NodeId, LogIndex]  # up to where each has that majority's entries, at most `index`
-    digests: dict[NodeId, str]  # of each one's state there: entries behind it that change nothing don't count
+    reached: dict[NodeId, LogIndex]  # each node's last index that matches the majority, at most `index`
+    digests: dict[NodeId, str]  # of each node's state at that index; no-op entries don't affect it
 
     @property
     def equal(self) -> bool:

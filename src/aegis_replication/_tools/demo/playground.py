@@ -72,7 +72,7 @@ class Playground:
     async def _on_request(self, request: dict[str, Any]) -> dict[str, Any]:
         do, name = request.get("do"), request.get("node")
         if do not in ("kill", "start"):
-            raise ConfigError(f"{do!r} is not something that a demo does: kill or start")
+            raise ConfigError(f"{do!r} is not a demo command: use kill or start")
         node = self._cluster.nodes.get(str(name))
         if node is None:
             raise ConfigError(f"no node {name!r} here: there are {', '.join(self._cluster.nodes)}")

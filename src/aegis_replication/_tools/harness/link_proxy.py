@@ -184,7 +184,7 @@ class _Pipe:
         self._waiting: deque[tuple[float, bytes]] = deque()
         self.waiting_bytes = 0
         self._is_full = False  # the sink takes no more for now
-        self._ended = False  # the source has closed; the sink is closed behind the last byte
+        self._ended = False  # the source has closed; the sink is closed after the last byte
         self._timer: asyncio.TimerHandle | None = None
         link.pipes.add(self)
 

@@ -91,7 +91,7 @@ class NodeProcess:
         self.node, self.directory = node, directory
         self.client_address, self.peer_address = client_address, peer_address
         self.peers = dict(peers)
-        self.join = join  # client addresses of the cluster that the node asks to be added; "": it founds one with peers
+        self.join = join  # client addresses of the cluster to join; "": bootstrap with `peers`
         self.http_address = http_address  # where probes connect; "": nowhere
         self.options = list(options)
         self.environment = dict(environment or {})

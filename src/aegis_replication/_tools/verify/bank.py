@@ -12,7 +12,7 @@ from aegis_replication.state_machine.commands import KeyValue
 
 OPENING_BALANCE: Final = 100
 ANOMALIES_MAX: Final = 20  # kept for the report
-SAMPLE_SECONDS: Final = 0.1  # between two questions for the ages of locks
+SAMPLE_SECONDS: Final = 0.1  # between two samples of lock ages
 
 
 class Bank:
@@ -21,7 +21,7 @@ class Bank:
     def __init__(self, accounts: int) -> None:
         self.accounts = [f"account/{number}" for number in range(accounts)]
         self.ended: Counter[str] = Counter()  # transactions: "committed", "aborted", "unknown"
-        self.wrong = ""  # the first committed reader to whom money was missing, or too much
+        self.wrong = ""  # describes the first audit with a wrong total
         self.audits = 0  # that were committed
         self.anomalies: list[str] = []  # what committed transactions did that no serial order in real time explains
         self.lock_age_ms_max = 0

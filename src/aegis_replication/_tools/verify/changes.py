@@ -38,7 +38,7 @@ class Changes:
 
     def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, down: set[NodeId]) -> None:
         self._cluster, self._proxy = cluster, proxy
-        self._down = down  # whom nobody but the one who put it there may start
+        self._down = down  # only the task that killed a node may restart it
         self._nodes_made = len(cluster.nodes)
         self._options = next(iter(cluster.nodes.values())).options
         # Serializes the changes, so that lost replicas are rebuilt before the next disk is wiped.

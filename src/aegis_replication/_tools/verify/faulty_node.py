@@ -30,14 +30,13 @@ if sys.platform != "win32":
 class NodeFaults(msgspec.Struct, frozen=True):
     """The faults injected into a node's disk, clocks and file descriptors."""
 
-    flush_seconds: float = 0.0  # so much longer takes each flush
-    full: Literal["", "growing", "writing"] = ""  # no file grows and none is made; or, as where every write takes new
-    # blocks, nothing can be written at all
+    flush_seconds: float = 0.0  # added to each flush
+    full: Literal["", "growing", "writing"] = ""  # ENOSPC on creating or growing a file, or on every write
     unreadable: bool = False  # every read fails
-    few_files: bool = False  # not one file or connection more can be opened than there are
-    clock_seconds: float = 0.0  # the wall clock is so far off
-    clock_rate: float = 1.0  # and goes so fast, from the moment that it is looked at first
-    drift: float = 1.0  # so fast goes the clock of deadlines and leases, from now on
+    few_files: bool = False  # opening a file or connection fails with EMFILE
+    clock_seconds: float = 0.0  # offset of the wall clock
+    clock_rate: float = 1.0  # rate of the wall clock, since the process started
+    drift: float = 1.0  # rate of the clock of deadlines and leases, from now on
 
 
 def load(path: Path) -> NodeFaults:

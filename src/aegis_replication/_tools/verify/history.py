@@ -105,7 +105,7 @@ def load_history(path: Path) -> History:
                 if not line.strip():
                     continue
                 if len(history.records) == OPERATIONS_MAX:
-                    raise InvalidArgument(f"{path}:{number}: more than {OPERATIONS_MAX:,} requests: judge it in parts")
+                    raise InvalidArgument(f"{path}:{number}: more than {OPERATIONS_MAX:,} requests: check it in parts")
                 try:
                     record = decode(line)
                 except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -151,7 +151,7 @@ def _validation_error(record: Record) -> str:
     if record.returned_ns < record.called_ns:
         return f"answered at {record.returned_ns} ns, before it was called at {record.called_ns} ns"
     if record.op == "increment" and isinstance(record.result, bool):
-        return "an increment whose `result` is no number"
+        return "an increment whose `result` is not a number"
     if not isinstance(record.result, _RESULTS[record.op]):
         return f"a {record.op} whose `result` is {record.result!r}"
     return ""

@@ -19,10 +19,10 @@ from aegis_replication._tools.verify.flood import GROWTH_BYTES_MAX, flood, watch
 from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
 
-_CHECK_SECONDS: Final = 0.2  # how often it is looked whether a node has ended by itself
+_CHECK_SECONDS: Final = 0.2  # between two checks for nodes that have exited
 _RESTART_SECONDS: Final = 0.5
-_ASK_SECONDS: Final = 0.2  # for a node to say whether it leads: one that is paused doesn't
-_HUNG_SECONDS: Final = 90.0  # after the last fault has begun all must be over: changes of members wait for others
+_ASK_SECONDS: Final = 0.2  # status timeout; a paused node doesn't respond
+_HUNG_SECONDS: Final = 90.0  # for all faults to end after the last has begun; membership changes queue
 
 Say = Callable[[str], None]
 

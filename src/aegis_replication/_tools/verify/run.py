@@ -61,7 +61,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The results common to all workloads. The field names are a stable interface for scripts."""
 
-    live: bool  # level within 60 s after all was made well again
+    live: bool  # all nodes caught up within 60 s after healing
     clean: bool  # no node ended by a bug of ours, grew without bound, or left a change of members undone
     faults: dict[str, int]
     elections: int  # in all groups
@@ -70,7 +70,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     clients: int
     seconds: float
     seed: int
-    why: str = ""  # of a bad one
+    why: str = ""  # the reason for a failure
 
     @property
     def is_good(self) -> bool:
@@ -153,7 +153,7 @@ async def verify(
         return run.report_of_objects(run.objects, not_live), run.history
     if run.bank is not None:
         return run.report_of_bank(run.bank, not_live), run.history
-    say("judging the history")
+    say("checking the history")
     judgement = await asyncio.to_thread(judge, run.history)
     return run.report(judgement, not_live), run.history
 
@@ -164,9 +164,9 @@ def _validate(plan: VerifyPlan) -> None:
     if not 0 < plan.seconds <= 86_400:
         raise InvalidArgument(f"--seconds {plan.seconds:g}: give more than 0 and at most a day")
     if not 1 <= plan.clients <= 100 or not 1 <= plan.keys <= 1_000:
-        raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories hard to judge")
+        raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories slow to check")
     if plan.workload == "bank" and plan.keys < 2:
-        raise InvalidArgument(f"--keys {plan.keys}: money needs 2 accounts at least")
+        raise InvalidArgument(f"--keys {plan.keys}: the bank workload needs at least 2 accounts")
     if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNFIT_FAULTS]):
         raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that one node has; leave them out")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
@@ -258,7 +258,7 @@ class _Run:
 
     async def converge(self, stack: AsyncExitStack) -> str:
         """Wait until all nodes have caught up, and read every key again. Return the liveness failure, or ""."""
-        self.say("healed; waiting until all nodes are level")
+        self.say("healed; waiting until all nodes have caught up")
         if self.objects is not None:
             await self.objects.converge(await stack.enter_async_context(self._connect()), CATCH_UP_SECONDS)
         try:
@@ -270,7 +270,7 @@ class _Run:
         database = await stack.enter_async_context(self._connect())
         if self.bank is not None:
             if not await _wait_resolved(database):
-                return f"transactions are still unsettled {CATCH_UP_SECONDS:.0f} s after healing"
+                return f"transactions are still unresolved {CATCH_UP_SECONDS:.0f} s after healing"
             await self.bank.audit(database)
         elif self.objects is None:
             keys = [f"r{number}" for number in range(self.plan.keys)]

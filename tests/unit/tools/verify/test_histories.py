@@ -24,7 +24,7 @@ def test_nothing_is_no_proof(capsys, tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").touch()
 
     assert main(["verify", "--check", str(tmp_path / "empty.jsonl")]) == 2
-    assert "nothing to judge" in capsys.readouterr().err
+    assert "nothing to check" in capsys.readouterr().err
 
 
 def line(
