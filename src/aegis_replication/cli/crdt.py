@@ -16,9 +16,9 @@ from aegis_replication._core.objects.requests import Level, check_name
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import Format, examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
 
@@ -51,22 +51,22 @@ AsJson = Annotated[bool, Parameter(negative=(), help="Read elements and values a
 
 
 @app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
-def get(name: str, /, *, choice: Choice = CHOICE, target: Target = TARGET, format: Format = FORMAT) -> None:
+def get(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Print the value of an object. Without --type, the exit code is 4 if there is none of this name."""
 
     async def read() -> dict[str, Any]:
-        async with target.connect() as db:
+        async with options.connect() as db:
             kind = await _type_of(db, name, choice)
             value = await db.crdt(name, kind, node=choice.node).value(consistency=choice.consistency)
             return {"name": name, "type": kind, "value": json_view(value)}
 
-    _print(run(read()), format.output)
+    _print(run(read()), options.output)
 
 
 @app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
-def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, target: Target = TARGET, format: Format = FORMAT) -> None:
+def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Increment or decrement a counter, and print its value. A new counter is a PNCounter."""
-    _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, target, format)
+    _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, options)
 
 
 @app.command(help_epilogue=examples("aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet"))
@@ -77,14 +77,11 @@ def add(
     *,
     json: AsJson = False,
     choice: Choice = CHOICE,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Add an element to a set, or append to a List or Text. A new object is an ORSet."""
     value = _parsed(element, json)
-    _change(
-        name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, target, format
-    )
+    _change(name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, options)
 
 
 @app.command(help_epilogue=examples("aegis crdt remove cart tea"))
@@ -95,11 +92,10 @@ def remove(
     *,
     json: AsJson = False,
     choice: Choice = CHOICE,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Remove an element from a set, or a key from a map."""
-    _change(name, "", lambda _: ("remove", _parsed(element, json)), choice, target, format)
+    _change(name, "", lambda _: ("remove", _parsed(element, json)), choice, options)
 
 
 @app.command(
@@ -113,8 +109,7 @@ def set_(
     key: str | None = None,
     json: AsJson = False,
     choice: Choice = CHOICE,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Set a register, or a flag to true or false. A new object is an LWWRegister.
 
@@ -134,11 +129,11 @@ def set_(
         parsed = _parsed(value, json or kind in ("MaxRegister", "MinRegister"))
         return ("set", parsed) if key is None else ("set", key, parsed)
 
-    _change(name, "LWWRegister" if key is None else "LWWMap", call, choice, target, format)
+    _change(name, "LWWRegister" if key is None else "LWWMap", call, choice, options)
 
 
 @app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
-def show(name: str | None = None, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT) -> None:
+def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the objects of a node; with a name, print that object's value and digest on each node.
 
     Parameters
@@ -146,11 +141,11 @@ def show(name: str | None = None, /, *, prefix: str = "", target: Target = TARGE
     prefix
         List only the objects whose names begin with this.
     """
-    rows = run(_list(target, prefix) if name is None else _compare(target, name))
-    if format.output == "table" and name is not None:
+    rows = run(_list(options, prefix) if name is None else _compare(options, name))
+    if options.output == "table" and name is not None:
         rows = [row | {"value": row["error"] or _as_text(row["value"])[:60]} for row in rows]
-    if rows or format.output != "table":
-        print_rows(rows, format.output, columns=("node", "type", "digest", "value") if name else ("name", "type"))
+    if rows or options.output != "table":
+        print_rows(rows, options.output, columns=("node", "type", "digest", "value") if name else ("name", "type"))
     else:
         say("there are no objects")
 
@@ -163,8 +158,7 @@ def export(
     force: Annotated[bool, Parameter(negative=())] = False,
     consistency: Level = "quorum",
     node: str | None = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Back up a consistent snapshot of one node's CRDT objects to FILE, while the cluster keeps running.
 
@@ -179,24 +173,18 @@ def export(
     """
 
     async def fetch() -> bytes:
-        async with target.connect() as db:
+        async with options.connect() as db:
             return await db.export_crdts(consistency=consistency, node=node)
 
     with new_file(file, force=force) as sink:
         sink.write(exported := run(fetch()))
     warn_of_misleading_name(file, "aegis crdt import")
-    _print_transfer(file, "exported", count_objects(decode_export(exported)), format)
+    _print_transfer(file, "exported", count_objects(decode_export(exported)), options)
 
 
 @app.command(name="import", help_epilogue=examples("aegis crdt import orders.objects"))
 def import_(
-    file: Path,
-    /,
-    *,
-    consistency: Level = "quorum",
-    node: str | None = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    file: Path, /, *, consistency: Level = "quorum", node: str | None = None, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
     """Merge the objects that `aegis crdt export` wrote to FILE. The merge is idempotent and keeps later changes.
 
@@ -213,10 +201,10 @@ def import_(
         exported = MAGIC + source.read()
 
     async def bring() -> int:
-        async with target.connect() as db:
+        async with options.connect() as db:
             return await db.import_crdts(exported, consistency=consistency, node=node)
 
-    _print_transfer(file, "imported", run(bring()), format)
+    _print_transfer(file, "imported", run(bring()), options)
 
 
 def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
@@ -263,12 +251,12 @@ async def _copies_at(target: Target, name: str, node: str | None) -> list[dict[s
 
 
 def _change(
-    name: str, new_type: str, call: Callable[[str], tuple[Any, ...]], choice: Choice, target: Target, format: Format
+    name: str, new_type: str, call: Callable[[str], tuple[Any, ...]], choice: Choice, options: ClientOptions
 ) -> None:
     """Change an object by the method and arguments that `call` returns for its type, and print a counter's value."""
 
     async def change() -> dict[str, Any]:
-        async with target.connect() as db:
+        async with options.connect() as db:
             kind = await _type_of(db, name, choice, new_type)
             handle, done = db.crdt(name, kind, node=choice.node), {"name": name, "type": kind}
             await handle.change(*call(kind), consistency=choice.consistency)
@@ -280,7 +268,7 @@ def _change(
 
     record = run(change())
     with report(f"{name} is changed"):
-        _print(record, format.output)
+        _print(record, options.output)
 
 
 async def _types_of(db: Client, name: str, node: str | None) -> list[str]:

@@ -10,7 +10,7 @@ from cyclopts import App, Parameter
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import Format, examples
 from aegis_replication.cli.output import (
     as_word,
     print_bytes,
@@ -22,7 +22,7 @@ from aegis_replication.cli.output import (
     text_or_base64,
 )
 from aegis_replication.cli.streams import open_input, read_up_to
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
@@ -40,6 +40,13 @@ app = App(
 Result = TypeVar("Result")
 ReadLevel = Literal["one", "quorum", "all"] | None
 WriteLevel = Literal["quorum", "all"] | None
+WriteConsistency = Annotated[
+    WriteLevel,
+    Parameter(
+        help="quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. "
+        "Default: the cluster's setting."
+    ),
+]
 File = Annotated[Path | None, Parameter(allow_leading_hyphen=True)]  # "-" is standard input
 
 
@@ -57,9 +64,8 @@ def put(
     /,
     *,
     file: File = None,
-    consistency: WriteLevel = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    consistency: WriteConsistency = None,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Set KEY to VALUE; when it returns, the write is on the disks of a majority.
 
@@ -71,13 +77,10 @@ def put(
         The new value.
     file
         Take the value from this file instead (- for standard input), byte for byte.
-    consistency
-        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
-        the cluster's setting.
     """
     new = _value(value, file)
-    version = _with_client(target, lambda db: db.put(os.fsencode(key), new, consistency=consistency))
-    _print_done({"key": key, "version": version}, format)
+    version = _with_client(options, lambda db: db.put(os.fsencode(key), new, consistency=consistency))
+    _print_done({"key": key, "version": version}, options)
 
 
 @app.command(
@@ -96,8 +99,7 @@ def get(
     consistency: ReadLevel = None,
     replica: Literal["leader", "any"] = "leader",
     max_staleness: float | None = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
     """Print the value of KEY, linearizably by default. If the key doesn't exist, the exit code is 4.
 
@@ -114,15 +116,15 @@ def get(
         Allow any node to serve the read if its state is at most this many seconds stale.
     """
     item = _with_client(
-        target,
+        options,
         lambda db: db.get(os.fsencode(key), consistency=consistency, replica=replica, max_staleness=max_staleness),
     )
     if item is None:
         return _not_found(key)
-    if format.output == "table":
+    if options.output == "table":
         print_bytes(item.value)
     else:
-        print_record(_line(os.fsencode(key), item.value, item.version), format.output)
+        print_record(_line(os.fsencode(key), item.value, item.version), options.output)
     return exit_codes.OK
 
 
@@ -132,9 +134,8 @@ def delete(
     /,
     *,
     prefix: str | None = None,
-    consistency: WriteLevel = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    consistency: WriteConsistency = None,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
     """Remove KEY, or all keys with a prefix; exit code 4 when there is no such key.
 
@@ -144,18 +145,15 @@ def delete(
         The key.
     prefix
         Remove all keys that begin with this. In a sharded cluster, each shard does so separately.
-    consistency
-        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
-        the cluster's setting.
     """
     if key is None and prefix is not None:
-        return _delete_prefix(prefix, consistency, target, format)
+        return _delete_prefix(prefix, consistency, options)
     if key is None or prefix is not None:
         raise InvalidArgument("give either KEY or --prefix PREFIX")
-    version = _with_client(target, lambda db: db.delete(os.fsencode(key), consistency=consistency))
+    version = _with_client(options, lambda db: db.delete(os.fsencode(key), consistency=consistency))
     if not version:
         return _not_found(key)
-    _print_done({"key": key, "removed_version": version}, format)
+    _print_done({"key": key, "removed_version": version}, options)
     return exit_codes.OK
 
 
@@ -175,9 +173,8 @@ def cas(
     expect_version: int | None = None,
     absent: Annotated[bool, Parameter(negative=())] = False,
     file: File = None,
-    consistency: WriteLevel = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    consistency: WriteConsistency = None,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
     """Compare and set: if KEY is as expected, set it to VALUE. Otherwise change nothing and exit with code 5.
 
@@ -195,9 +192,6 @@ def cas(
         Require that the key doesn't exist; the same as --expect-version 0.
     file
         Take the new value from this file instead (- for standard input).
-    consistency
-        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
-        the cluster's setting.
     """
     if absent:
         if expect is not None or expect_version:
@@ -208,7 +202,7 @@ def cas(
     expected = None if expect is None else os.fsencode(expect)
     new = _value(value, file)
     swap = _with_client(
-        target,
+        options,
         lambda db: db.cas(
             os.fsencode(key), new, expect=expected, expect_version=expect_version, consistency=consistency
         ),
@@ -217,7 +211,7 @@ def cas(
         state = f"its version is {swap.version}" if swap.version else "it isn't there"
         say(f"aegis: key {key!r} is not as expected ({state}); nothing was changed")
         return exit_codes.CONFLICT
-    _print_done({"key": key, "version": swap.version}, format)
+    _print_done({"key": key, "version": swap.version}, options)
     return exit_codes.OK
 
 
@@ -227,9 +221,8 @@ def incr(
     /,
     *,
     by: Annotated[int, Parameter(allow_leading_hyphen=True)] = 1,
-    consistency: WriteLevel = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    consistency: WriteConsistency = None,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Increment the number in KEY and print the result. A missing key counts as 0.
 
@@ -239,16 +232,13 @@ def incr(
         The key.
     by
         How much to add.
-    consistency
-        quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. Default:
-        the cluster's setting.
     """
-    total = _with_client(target, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
+    total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
     with report(f"{key} is {total} now"):
-        if format.output == "table":
+        if options.output == "table":
             print_bytes(str(total).encode())
         else:
-            print_record({"key": key, "value": total}, format.output)
+            print_record({"key": key, "value": total}, options.output)
 
 
 @app.command(
@@ -270,8 +260,7 @@ def list_(
     limit: int = 1000,
     keys_only: Annotated[bool, Parameter(negative=())] = False,
     consistency: ReadLevel = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """List keys and values in byte order of the keys.
 
@@ -296,32 +285,32 @@ def list_(
         raise InvalidArgument("PREFIX can't be combined with --start or --end")
     if limit < 1:
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
-    items, more = _with_client(target, lambda db: _read_range(db, prefix, start, end, after, limit, consistency))
-    if format.output == "table":
+    items, more = _with_client(options, lambda db: _read_range(db, prefix, start, end, after, limit, consistency))
+    if options.output == "table":
         rows = [{"key": shown(item.key), "version": item.version, "value": shown(item.value)} for item in items]
         print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
     else:
         lines = [_line(item.key, None if keys_only else item.value, item.version) for item in items]
-        print_rows(lines, format.output, columns=[])
+        print_rows(lines, options.output, columns=[])
     if more:
         last = os.fsdecode(items[-1].key)
         joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
         say(f"aegis: there is more: --after{joint}{as_word(last)}, or a higher --limit")
 
 
-def _delete_prefix(prefix: str, consistency: WriteLevel, target: Target, format: Format) -> int:
+def _delete_prefix(prefix: str, consistency: WriteLevel, options: ClientOptions) -> int:
     """Remove the keys that begin with `prefix`, report their number, and return the exit code."""
     if not prefix:  # often an unset shell variable
         raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
-    count = _with_client(target, lambda db: db.delete_range(prefix=os.fsencode(prefix), consistency=consistency))
+    count = _with_client(options, lambda db: db.delete_range(prefix=os.fsencode(prefix), consistency=consistency))
     if not count:
         raise exit_codes.NotFound(f"no key begins with {prefix!r}")
     done = f"removed {count:,} key{'' if count == 1 else 's'}"
-    if format.output == "table":
+    if options.output == "table":
         say(f"aegis: {done}")
     else:
         with report(done):
-            print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, format.output)
+            print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
     return exit_codes.OK
 
 

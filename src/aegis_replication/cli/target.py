@@ -10,7 +10,7 @@ from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.tokens import Login, find_token
 from aegis_replication._tools.demo.control import with_other_demo_nodes
-from aegis_replication.cli.options import COMMON
+from aegis_replication.cli.options import COMMON, Format
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
@@ -91,3 +91,12 @@ class Target:
 
 # What a command takes when no such flag is given: environment and defaults decide.
 TARGET = Target()
+
+
+@Parameter(name="*", group=COMMON)
+@dataclass(frozen=True)
+class ClientOptions(Format, Target):
+    """The connection and output options of a command that calls a cluster and prints the result."""
+
+
+CLIENT_OPTIONS = ClientOptions()

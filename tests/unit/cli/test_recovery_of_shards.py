@@ -171,7 +171,7 @@ def test_a_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path
     assert "from before a recovery" in recover(aegis, "n1", "n3").err
     assert "a survivor holds that shard" in recover(aegis, "n1", "--abandon", "2").err
     assert "numbers of shards" in recover(aegis, "n1", "--abandon", "two").err
-    assert "say --yes" in aegis("cluster", "recover", "n1", "--unsafe").err
+    assert "add --yes" in aegis("cluster", "recover", "n1", "--unsafe").err
     assert files_in(tmp_path) == before
 
 

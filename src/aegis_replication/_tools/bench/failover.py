@@ -18,6 +18,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client, connect
 from aegis_replication._server.observability.rows import home_of
 from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import ShardMap
@@ -249,27 +250,23 @@ class _Rounds:
 
     async def _leader(self, besides: NodeId = "") -> tuple[NodeId, int]:
         """Wait for a leader, and return the one with the highest term, and that term."""
-        deadline = time.monotonic() + CATCH_UP_SECONDS
-        while time.monotonic() < deadline:
-            best = max(
-                (
-                    (group["term"], name)
-                    for name, group in (await self._groups(besides)).items()
-                    if group["role"] == "leader"
-                ),
-                default=None,
-            )
-            if best is not None:
-                return best[1], best[0]
-            await asyncio.sleep(_POLL_SECONDS)
+
+        async def leaders() -> list[tuple[int, NodeId]]:
+            groups = await self._groups(besides)
+            return [(group["term"], name) for name, group in groups.items() if group["role"] == "leader"]
+
+        if found := await wait_until(leaders, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
+            term, name = max(found)
+            return name, term
         raise Unavailable(f"no node leads after {CATCH_UP_SECONDS:.0f} s")
 
     async def _wait_caught_up(self) -> tuple[NodeId, int]:
         """Wait until all nodes follow one leader and have applied what was committed at the beginning."""
-        deadline = time.monotonic() + CATCH_UP_SECONDS
         target = -1
         groups: dict[NodeId, dict[str, Any]] = {}
-        while time.monotonic() < deadline:
+
+        async def agreed_leader() -> tuple[NodeId, int] | None:
+            nonlocal target, groups
             groups = await self._groups()
             target = target if target >= 0 else max((each["committed_index"] for each in groups.values()), default=-1)
             leaders = {each["leader"] for each in groups.values()}
@@ -281,7 +278,10 @@ class _Rounds:
                 and all(each["applied_index"] >= target for each in groups.values())
             ):
                 return leaders.pop(), terms.pop()
-            await asyncio.sleep(_POLL_SECONDS)
+            return None
+
+        if found := await wait_until(agreed_leader, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
+            return found
         raise Unavailable(f"the nodes have not caught up after {CATCH_UP_SECONDS:.0f} s: {groups}")
 
     async def _groups(self, besides: NodeId = "") -> dict[NodeId, dict[str, Any]]:

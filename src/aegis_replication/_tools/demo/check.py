@@ -16,6 +16,7 @@ from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadersh
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import Record, unicode_records
 from aegis_replication._tools.demo.shard_check import Counters, NodeChanges, ShardMetrics, ShardTrial
+from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import AegisError, Unavailable
 
@@ -239,16 +240,16 @@ class _Load:
 
     async def _wait_reached(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
         """Wait until each replica of `node` has applied its entry in `indexes`; the load goes on meanwhile."""
-        deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
-        while time.monotonic() < deadline:
+
+        async def has_caught_up() -> bool:
             answer = (await asyncio.to_thread(self._cluster.status))[node]
-            if answer and all(
+            return answer is not None and all(
                 each["applied_index"] >= indexes.get(group, 0) for group, each in answer["groups"].items()
-            ):
-                return
-            await asyncio.sleep(_SHOW_SECONDS)
-        late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
-        raise self._cluster.with_log_tails(late, node)
+            )
+
+        if not await wait_until(has_caught_up, seconds=_CATCH_UP_TIMEOUT_S):
+            late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
+            raise self._cluster.with_log_tails(late, node)
 
     async def _show(self) -> None:
         while True:

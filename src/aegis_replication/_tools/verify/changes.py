@@ -10,6 +10,7 @@ from typing import Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
 from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
 from aegis_replication.cluster import Cluster
@@ -115,11 +116,13 @@ class Changes:
 
     async def _wait_replicated(self) -> None:
         """Wait until all shards are fully replicated and none is moving, so that any node may be lost."""
-        while self._cluster.sharding is not None:
+
+        async def is_replicated() -> bool:
             overview = await asyncio.to_thread(self._cluster.overview)
-            if overview and not (overview.under_replicated or overview.moving or overview.planned):
-                return
-            await asyncio.sleep(_PAUSE_SECONDS)
+            return overview is not None and not (overview.under_replicated or overview.moving or overview.planned)
+
+        if self._cluster.sharding is not None:
+            await wait_until(is_replicated)
 
     async def _forget(self, name: NodeId) -> None:
         await self._take_down(name)
@@ -151,10 +154,11 @@ async def _wait(is_so: Callable[[], bool]) -> None:
 
 async def _directory_known(operator: Client, node: NodeId) -> None:
     """Wait until all members know the incarnation of `node`. Only then can they detect a wiped disk."""
-    while True:
+
+    async def is_known() -> bool:
         members = await operator.members()
         row = members.find(node)
         is_told = all(each.match_index >= members.configuration_index for each in members.members)
-        if row is not None and row.incarnation and is_told:
-            return
-        await asyncio.sleep(_PAUSE_SECONDS)
+        return bool(row and row.incarnation and is_told)
+
+    await wait_until(is_known)

@@ -14,6 +14,7 @@ import msgspec
 from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._tools.harness.link_proxy import LinkProxy
+from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication._tools.verify.bank import Bank, BankClient
 from aegis_replication._tools.verify.changes import CLUSTER, fault_path
@@ -357,12 +358,12 @@ class _Run:
 
 async def _wait_resolved(database: Client) -> bool:
     """Wait until no shard holds a lock or a transaction record. Return False on timeout."""
-    until = time.monotonic() + CATCH_UP_SECONDS
-    while (found := await database.unsettled_transactions()).transactions or found.silent_shards:
-        if time.monotonic() > until:
-            return False
-        await asyncio.sleep(0.1)
-    return True
+
+    async def is_resolved() -> bool:
+        found = await database.unsettled_transactions()
+        return not (found.transactions or found.silent_shards)
+
+    return await wait_until(is_resolved, seconds=CATCH_UP_SECONDS)
 
 
 def faults_of(text: str, workload: str = "register") -> tuple[str, ...]:

@@ -208,7 +208,7 @@ GOOD_LINE = put("1", 1, 2)
         (json.dumps({**GOOD_LINE, "returned_ns": None}), "without `returned_ns`"),
         (json.dumps({**GOOD_LINE, "returned_ns": 0}), "before it was called"),
         (json.dumps({**get("1", 1, 2), "result": 5}), "a get whose `result` is 5"),
-        (json.dumps({**increment(1, 1, 2), "result": True}), "no number"),
+        (json.dumps({**increment(1, 1, 2), "result": True}), "not a number"),
         (json.dumps({**cas("1", "2", True, 1, 2), "result": None}), "a cas whose `result` is None"),
         (json.dumps({**GOOD_LINE, "outcome": "unknown"}), "an answer to a request whose outcome is unknown"),
     ],
