@@ -272,11 +272,11 @@ def test_a_slow_link_is_not_taken_for_one_that_loses() -> None:
     """Entries that need longer than an election timeout aren't sent again at every heartbeat."""
     progress = Progress(1, 0.0)
     progress.on_sent(10, 1_000_000, 0.0)
-    given_up = [now for now in range(50, 10_000, 50) if progress.has_lost_patience(now, 50.0, 3_000.0)]
+    given_up = [now for now in range(50, 10_000, 50) if progress.has_timed_out(now, 50.0, 3_000.0)]
     assert given_up[:4] == [50, 100, 200, 400], "each time it waits twice as long"
 
     progress.acknowledge(10, 1_000.0)
     progress.on_sent(20, 1_000_000, 1_000.0)
 
-    assert not progress.has_lost_patience(2_900.0, 50.0, 3_000.0), "the last one took a second, this one may take two"
-    assert progress.has_lost_patience(3_000.0, 50.0, 3_000.0)
+    assert not progress.has_timed_out(2_900.0, 50.0, 3_000.0), "the last one took a second, this one may take two"
+    assert progress.has_timed_out(3_000.0, 50.0, 3_000.0)

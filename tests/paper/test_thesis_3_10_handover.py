@@ -126,7 +126,7 @@ def test_a_target_that_can_not_lead_is_refused_by_name() -> None:
         time_out(raft)
         acknowledge(raft, "c")
     settle(raft)
-    with pytest.raises(ChangeRefused, match="b gave no sign of life"):
+    with pytest.raises(ChangeRefused, match="b did not respond recently"):
         raft.transfer("b")
     with pytest.raises(ChangeRefused, match="no other voter"):
         raft.transfer()

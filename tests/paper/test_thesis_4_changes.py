@@ -275,7 +275,7 @@ def test_a_change_that_would_leave_no_majority_alive_is_refused() -> None:
         time_out(raft)
         acknowledge(raft, "b")
 
-    with pytest.raises(WouldLoseQuorum, match="c gave no sign of life lately"):
+    with pytest.raises(WouldLoseQuorum, match="c did not respond recently"):
         raft.propose_change(Remove("b"))
 
     assert raft.propose_change(Remove("c")) is not None

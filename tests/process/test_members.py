@@ -342,13 +342,13 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     until("it is missed", lambda: any((row["silent_ms"] or 0) > CALM_MS + 150 for row in listed(cluster)))
     code, _, talk = aegis("node", "remove", others[1])
     assert code == exit_codes.CONFLICT
-    assert f"{others[0]} gave no sign of life lately" in talk
+    assert f"{others[0]} did not respond recently" in talk
     code, _, talk = aegis("node", "add", f"n9={NOBODY}", timeout="5")
     assert code == exit_codes.OUTCOME_UNKNOWN
     assert "n9 was added, but" in talk
     code, _, talk = aegis("node", "promote", "n9")
     assert code == exit_codes.CONFLICT
-    assert "isn't level yet" in talk
+    assert "is still lagging" in talk
     assert aegis("node", "remove", "n9")[0] == exit_codes.OK
 
 

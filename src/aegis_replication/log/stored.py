@@ -11,7 +11,7 @@ class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     term: Term = 0
     voted_for: NodeId | None = None
-    origin: int = 0  # of the cluster that this log is from, see Configuration; 0: not known yet
+    origin: int = 0  # the cluster id, see Configuration; 0: not known yet
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False, array_like=True):

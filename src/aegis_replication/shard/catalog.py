@@ -72,7 +72,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     shard: Shard
     holders: tuple[NodeId, ...]  # keep a replica: the voters that were settled last, and all that were wanted since
     version: int = 1  # rises whenever the set of wanted voters changes
-    settled_version: int = 0  # 0: the shard is new, and `settled_voters` are its founders
+    settled_version: int = 0  # 0: the shard is new, and `settled_voters` are its initial voters
     settled_voters: tuple[NodeId, ...] = ()
     committed: EntryId = NOTHING  # a committed entry at which `settled_voters` were the shard's only members
     wiped: tuple[NodeId, ...] = ()  # may still be members, by a directory that is gone; get no replica until settled

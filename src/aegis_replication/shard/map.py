@@ -34,7 +34,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     id: GroupId
     start: bytes = b""  # the first token
-    end: bytes | None = None  # the first token behind it; None: there is none
+    end: bytes | None = None  # the first token after it; None: there is none
     generation: int = 1  # rises whenever the range changes
     voters: tuple[NodeId, ...] = ()  # the nodes that should hold it; the first of them should lead
 

@@ -136,8 +136,10 @@ def _check_session(rights: Rights, session: bytes, sequence: int) -> Denial | No
     if not session or session.startswith(rights.session_prefix):
         return None
     if sequence:
-        return Denial(wire.SESSION_EXPIRED, f"this is no session of user {rights.user}: open a new one", False)
-    why = f"sessions of user {rights.user} begin with {rights.session_prefix.hex()}: open such a one"
+        return Denial(
+            wire.SESSION_EXPIRED, f"this session does not belong to user {rights.user}: open a new one", False
+        )
+    why = f"sessions of user {rights.user} begin with {rights.session_prefix.hex()}: open one with that prefix"
     return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 
@@ -151,7 +153,7 @@ def _check_transactions(rights: Rights, command: Any) -> Denial | None:
     if isinstance(command, Prepare | Commit) and not is_own(command.transaction):
         return Denial(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
     if isinstance(command, Resolution) and not all(is_own(transaction) for transaction, _ in command.items):
-        return _denied(rights, f"{_ADMIN}, which settling the transactions of others needs")
+        return _denied(rights, f"{_ADMIN}, which is needed to resolve other users' transactions")
     return None
 
 

@@ -66,7 +66,7 @@ class Rules(_Value, frozen=True):
     """The accounts of a cluster by user name. Without any, everybody is admitted."""
 
     accounts: dict[str, Account] = {}
-    changes: tuple[int, ...] = ()  # ids of the latest changes, so that one that is sent again isn't made twice
+    changes: tuple[int, ...] = ()  # ids of the latest changes, to deduplicate retries
 
 
 # --- tokens ---------------------------------------------------------------------------------------------------------

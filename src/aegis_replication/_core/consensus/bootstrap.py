@@ -1,9 +1,9 @@
-"""Founding: a node whose directory is new begins no cluster while another member of that cluster holds entries of it.
+"""The bootstrap guard: a node with a new directory does not bootstrap a cluster that another member has data for.
 
-Raft counts on disks that forget nothing. If a majority of the founders' disks is lost, or the wrong ones are mounted,
-the founders find nothing, and would elect one another once more, beside what the others still hold. So a founder asks
-the others first. One that was told of no others listens instead: members of an earlier cluster go on calling the
-address at which they knew it.
+Raft assumes that disks never lose data. If a majority of the initial voters lose their disks or mount the wrong ones,
+they would elect a leader for a second cluster, ignoring the data that the others still hold. An initial voter therefore
+asks the others first. A node configured without peers listens instead, because members of an earlier cluster keep
+connecting to its address.
 """
 
 from collections.abc import Iterable
@@ -13,15 +13,15 @@ from typing import Final
 from aegis_replication._base.ids import LogIndex, NodeId
 
 PATIENCE: Final = 10.0
-"""How many maximum election timeouts a founder waits for those whom it can't reach."""
+"""How long an initial voter waits for unreachable peers, in maximum election timeouts."""
 
 
 class Bootstrap:
-    """What the others have told a node that started with a new directory; the same for all of its groups."""
+    """The bootstrap state of a node that started with a new directory, shared by all its groups."""
 
     __slots__ = (
         "_heard",
-        "_is_founder",
+        "_is_initial_voter",
         "_ticked_ms",
         "_until_ms",
         "_waiting",
@@ -32,19 +32,19 @@ class Bootstrap:
     )
 
     def __init__(self, others: Iterable[NodeId], until_ms: float, *, is_alone: bool = False) -> None:
-        """Begin to ask `others`, the founders beside this node.
+        """Start waiting for `others`, the other initial voters.
 
-        There are none if this node is to be added to a cluster, or if it `is_alone`: a founder that was told of no
-        others. At `until_ms` it stops waiting for founders that don't answer or, alone, for members that call.
+        `others` is empty if this node is joining a cluster, or if it is the only initial voter (`is_alone`). At
+        `until_ms` the node stops waiting for replies or, if alone, for incoming connections.
         """
-        # Founders that haven't said yet whether their directory is new, too.
+        # Initial voters that have not yet reported whether their directory is new.
         self._waiting = set(others)
         self._until_ms = until_ms
         self._ticked_ms = inf  # when `tick` was called last
-        # Nodes that have said it: only their first word counts.
+        # Nodes that have reported. Only the first report of each counts.
         self._heard: set[NodeId] = set()
         self.is_alone = is_alone
-        self._is_founder = is_alone or bool(self._waiting)
+        self._is_initial_voter = is_alone or bool(self._waiting)
         # Nodes that hold entries of this cluster: it began without this node, or before this directory was made.
         self.holders: set[NodeId] = set()
         # Whether this node has taken entries from a leader, or made some. Then it is a member like any other.
@@ -53,16 +53,16 @@ class Bootstrap:
         self.is_refused = False
 
     def tick(self, now_ms: float, longest_ms: float) -> None:
-        """Let time pass. Of a step longer than `longest_ms` the rest doesn't count: this process was busy, and deaf."""
+        """Advance the clock. Time beyond `longest_ms` per step extends the deadline: the process wasn't listening."""
         self._until_ms += max(0.0, now_ms - self._ticked_ms - longest_ms)
         self._ticked_ms = now_ms
 
     def note_log(self, node: NodeId, has_log: bool) -> None:
-        """Note whether `node`, a founder or any other that calls, holds entries of this cluster.
+        """Record whether `node`, an initial voter or any other connecting node, holds entries of this cluster.
 
-        Only its first word counts: later on it may hold what was founded meanwhile.
+        Only its first report counts, because later it may hold entries from the current bootstrap.
         """
-        if self.is_over or not self._is_founder or node in self._heard:
+        if self.is_over or not self._is_initial_voter or node in self._heard:
             return
         self._heard.add(node)
         self._waiting.discard(node)
@@ -71,7 +71,7 @@ class Bootstrap:
 
     @property
     def refusal(self) -> str:
-        """Why this node will begin nothing, for people; "" when it may, or waits to hear from the others."""
+        """The reason why this node refuses to bootstrap, or "" if it may bootstrap or is still waiting."""
         if self.is_over or not self.holders:
             return ""
         return (

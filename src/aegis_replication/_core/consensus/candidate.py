@@ -59,7 +59,7 @@ class Campaign(Role):
         return to_follower(source, f"{source} leads this term", redeliver=True)
 
     def on_deadline(self) -> Transition | None:
-        """Begin again: nobody has won in time (§5.2). If this node's own disk is what is slow, wait on."""
+        """Restart the election after a timeout (§5.2). If this node's term is not durable yet, keep waiting."""
         state = self.state
         if not state.is_term_durable:
             self.deadline_ms = state.draw_election_deadline()

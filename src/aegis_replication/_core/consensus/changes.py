@@ -1,6 +1,6 @@
-"""The changes of members that can be asked for, and the configuration that follows from each (Raft §6; thesis §4).
+"""Membership changes and the configuration that results from each (Raft §6; thesis §4).
 
-All here are pure functions of configurations. Whether a change may begin now is decided in `membership`.
+All functions here are pure. `membership` decides whether a change may start.
 """
 
 import re
@@ -79,9 +79,9 @@ Change: TypeAlias = MemberChange
 
 
 def apply_change(configuration: Configuration, change: MemberChange, *, joint: bool = False) -> Configuration:
-    """Return the next configuration on the way to `change`; `configuration` itself when it is so already.
+    """Return the next configuration for `change`, or `configuration` itself if the change is already in effect.
 
-    A difference of one voter is made in one step, anything more, or `joint`, by way of both majorities. Raises
+    A difference of one voter takes one step. A larger difference, or `joint`, uses joint consensus. Raises
     UnknownMember, MemberExists, WouldLoseQuorum or InvalidArgument.
     """
     assert not configuration.is_joint, f"a change of a joint configuration: {configuration}"
@@ -107,15 +107,13 @@ def leave_joint(configuration: Configuration) -> Configuration:
     return _Draft(configuration).finish(joint=False)
 
 
-def add_introductions(
-    configuration: Configuration, peer_infos: dict[NodeId, PeerInfo], leader: NodeId
-) -> Configuration:
-    """Return `configuration` with what its members say of themselves; itself if it knows all that already.
+def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerInfo], leader: NodeId) -> Configuration:
+    """Return `configuration` updated with its members' peer info, or the same object if nothing is new.
 
-    A known incarnation is never replaced: a directory made anew must be added again by its operator. Nor is the origin:
-    the first `leader` that gets here gives the cluster its own.
+    A known incarnation is never replaced: an operator must add a recreated directory again. The cluster id is also set
+    only once, to the incarnation of the first `leader`.
     """
-    assert not configuration.is_joint, f"introductions into a joint configuration: {configuration}"
+    assert not configuration.is_joint, f"peer info added to a joint configuration: {configuration}"
     draft = _Draft(configuration)
     for node, told in peer_infos.items():
         if node in configuration.members:
@@ -126,8 +124,8 @@ def add_introductions(
     if not draft.origin and leader in peer_infos:
         draft.origin = peer_infos[leader].incarnation
     known = (configuration.addresses, configuration.incarnations, configuration.origin)
-    is_news = (draft.addresses, draft.incarnations, draft.origin) != known
-    return draft.finish(joint=False) if is_news else configuration
+    is_newer = (draft.addresses, draft.incarnations, draft.origin) != known
+    return draft.finish(joint=False) if is_newer else configuration
 
 
 def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:

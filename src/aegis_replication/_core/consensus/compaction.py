@@ -1,4 +1,4 @@
-"""What a durable snapshot does to a replica's log: its own shortens it, a leader's may replace it (Raft §7)."""
+"""Log compaction after a local snapshot, and installation of a leader's snapshot (Raft §7)."""
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import decode_configuration
@@ -25,15 +25,15 @@ def is_contradicted(log: ReplicatedLog, meta: SnapshotMeta) -> bool:
 
 
 def install(state: ReplicaState, source: NodeId, meta: SnapshotMeta) -> bool:
-    """Begin the log after a leader's snapshot; says whether the machine's state is to be replaced by it.
+    """Restart the log after a leader's snapshot, and return whether the machine must load the snapshot.
 
-    Entries behind the snapshot stay if the log holds its last entry; else the whole log goes: it conflicts, or ends
-    before (§7). A snapshot that isn't ahead of what was applied changes nothing.
+    If the log contains the snapshot's last entry, later entries are kept. Otherwise the log conflicts or is too short,
+    and is discarded (§7). A snapshot that is not ahead of the applied index changes nothing.
     """
     log = state.log
     is_held = log.term_at(meta.index) == meta.term
-    is_news = meta.index > state.applied_to or (bool(state.state_damage) and meta.index == state.applied_to)
-    if is_news:
+    is_newer = meta.index > state.applied_to or (bool(state.state_damage) and meta.index == state.applied_to)
+    if is_newer:
         if is_held:
             log.commit_to(meta.index)
             log.compact(meta.index)
@@ -44,4 +44,4 @@ def install(state: ReplicaState, source: NodeId, meta: SnapshotMeta) -> bool:
         state.on_state_replaced(meta.index, source)
         state.forget_configurations(meta.index)
         state.keep_snapshot(meta, log.first, reset=not is_held)
-    return is_news
+    return is_newer

@@ -60,7 +60,7 @@ class RaftConfig:
     # A single entry always goes, however large it is.
     append_bytes_max: Annotated[int, Setting("bytes", "one append")]
     inflight_bytes_max: Annotated[int, Setting("bytes", "sent to one follower and not yet acknowledged")]
-    # A leader refuses commands beyond either of these two. One at a time always goes.
+    # Backpressure: a leader refuses commands beyond either limit. A single command is always accepted.
     max_uncommitted_bytes: Annotated[
         int, Setting("bytes", "commands taken and not yet on a majority", in_file=InFile(MEBIBYTE))
     ]

@@ -1,4 +1,4 @@
-"""Configurations: the members of a group, and the entry since which they are (Raft §6; thesis §4.1, §4.3)."""
+"""Configurations: the members of a group, and the entry at which they took effect (Raft §6; thesis §4.1, §4.3)."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -12,7 +12,7 @@ from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, E
 
 
 class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A note that an operator has set aside Raft's guarantees: what was acknowledged before may be lost."""
+    """A record that an operator overrode Raft's guarantees, so earlier acknowledged writes may be lost."""
 
     what: str  # "recovered": a lost majority was given up; "restored": it began from a backup
     node: NodeId  # on which node's directory it was done
@@ -26,7 +26,7 @@ INTERVENTIONS_KEPT = 8
 """How many interventions a configuration remembers: the latest ones."""
 
 _FIELDS_ALWAYS_WRITTEN = 11
-"""Fields after `origin` are omitted while unset, since founders of two releases must encode the same first entry."""
+"""Unset fields after `origin` are omitted: initial voters of different releases must encode the same first entry."""
 
 _WITH_ACCESS = 100
 """Added to the format in the bytes of a configuration with access rules.
@@ -48,8 +48,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     founders: tuple[NodeId, ...] = ()  # the voters of the first start, once they are no longer the same
     lease_ms: int = 0  # for how long a voter that heard a leader votes for nobody else; 0: leases are off
     interventions: tuple[Intervention, ...] = ()  # oldest first; every member knows of them, also those that came later
-    format: int = FORMAT_LOWEST  # of the frames that a leader writes behind this entry; only rises
-    origin: int = 0  # the first leader's directory: clusters that were begun apart differ in it, whatever their names
+    format: int = FORMAT_LOWEST  # of the frames that a leader writes after this entry; only rises
+    origin: int = 0  # the cluster id (the first leader's incarnation); distinguishes clusters with equal names
     placement: int = 0  # of a shard: the version of the catalog's placement that it has or moves to; only rises
     access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
     needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
@@ -178,7 +178,7 @@ class ConfigurationStack:
         return False
 
     def uncommitted(self, committed: LogIndex) -> int:
-        """How many of those held lie behind entry `committed`."""
+        """Return the number of configurations after entry `committed`."""
         return sum(at.index > committed for at, _ in self._held)
 
     def before(self, index: LogIndex) -> Configuration:
@@ -197,13 +197,13 @@ class ConfigurationStack:
         return known == incarnation if known else self.index > 1 and bool(having)
 
     def member_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
-        """Return why the members of this group refuse `node`, which says `introduction` of itself, or None.
+        """Return why this group refuses `node`, whose peer info is `introduction`, or None if it is accepted.
 
-        Whoever has a later configuration is listened to, also if it isn't a member here or is known with another
-        directory: so a replica that was away while others came, went or were added anew finds back. Later is what
-        stands later in a log (§5.4.1): what a leader wrote that was cut off is of an earlier term, at whatever index. A
-        removed node has an earlier one, a directory made anew has none. Whoever can't read what is written here is
-        refused in any case.
+        A peer with a newer configuration is accepted even if it is not a member here or is known by another directory.
+        This lets a replica rejoin after missing membership changes. Configurations are ordered like log entries
+        (§5.4.1), so one written by a partitioned leader of an earlier term is older at any index. A removed node has an
+        older configuration, and a recreated directory has none. A peer that cannot read the group's format is always
+        refused.
         """
         if introduction.format_highest < self.current.format:
             return PeerRefusal(

@@ -1,4 +1,4 @@
-"""How a leader knows that it still leads: rounds of contact, the reads that wait for them, and a lease (thesis §6.4).
+"""Leadership confirmation: heartbeat rounds, the reads that wait for them, and the lease (thesis §6.4).
 
 A round is one question to all followers, "am I still your leader?". Its number travels with every append, and each
 answer names the highest round that the follower has seen.
@@ -86,7 +86,7 @@ class Contact:
 
     @property
     def lease_until_ms(self) -> float:
-        """Until when nobody else can lead, by this node's clock; in the past when that isn't known."""
+        """The local time until which no other node can lead; in the past if there is no lease."""
         state = self._state
         if state.log.committed < self.first_own:
             return NEVER

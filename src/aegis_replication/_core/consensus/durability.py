@@ -1,11 +1,10 @@
-"""Term, vote and log of a replica, and the promises that wait until these are durable.
+"""A replica's term, vote and log, and the messages that are held until these are durable.
 
-Figure 2 of the Raft paper calls them the persistent state, "updated on stable storage before responding". A vote, a
-vote request and an acknowledgement each say something about this node's disk. A replica that had said it, crashed and
-forgotten it could vote twice in one term, or lose an entry that a leader has counted.
-
-So every change is part of a numbered write, and a message that depends on it waits here until the host has reported
-that write as durable. Whatever stands in `Output.messages` may leave at once, so no host can get the order wrong.
+Figure 2 of the Raft paper calls them the persistent state, "updated on stable storage before responding". Votes, vote
+requests and acknowledgements all depend on this state. A replica that sent one and then lost the state in a crash could
+vote twice in a term, or lose an entry that a leader has counted. Every change is therefore part of a numbered write,
+and dependent messages wait here until the host reports the write as durable. Everything in `Output.messages` may be
+sent immediately, so a host cannot get the order wrong.
 """
 
 from collections import deque
@@ -17,7 +16,7 @@ from aegis_replication.log import HardState, LogWrite, ReplicatedLog, SnapshotMe
 
 
 class PersistentState:
-    """What a replica must not forget, the writes that make it durable, and the messages that wait for them."""
+    """A replica's persistent state, its pending writes, and the messages that wait for those writes."""
 
     __slots__ = (
         "_hard_state_write",
@@ -43,7 +42,7 @@ class PersistentState:
         self.term: Term = hard_state.term
         # Who got this node's vote in `term`. Cleared by a new term only. On disk before the vote is told.
         self.voted_for: NodeId | None = hard_state.voted_for
-        # Which cluster the log is from, as Configuration.origin; 0: not known yet. Once known, it stays.
+        # The cluster id (Configuration.origin), or 0 if unknown. Once set, it never changes.
         self.origin = hard_state.origin
         self.log = log
         # What this turn has brought so far. Raft.take_output hands it over and begins a new one.
@@ -82,7 +81,7 @@ class PersistentState:
             self._hard_state_write = self._write_number + 1
 
     def set_origin(self, origin: int) -> None:
-        """Remember which cluster this log is from."""
+        """Set the cluster id, and persist it with the next write."""
         self.origin = origin
         self._hard_state_write = self._write_number + 1
 

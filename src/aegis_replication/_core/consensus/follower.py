@@ -32,7 +32,7 @@ class Follower(Role):
     """The role in which every replica begins. It asks to lead when it hears no leader (§5.2)."""
 
     __slots__ = (
-        "_has_stood_back",
+        "_has_deferred",
         "acknowledged",
         "asked",
         "heard_ms",
@@ -62,7 +62,7 @@ class Follower(Role):
         # The highest entry that this term's leader has called committed, if this node hadn't committed it by then.
         self.told_commit: LogIndex = 0
         # Whether this node has left it to others to stand for election, because its own disk is full.
-        self._has_stood_back = False
+        self._has_deferred = False
 
     # --- AppendEntries ---
 
@@ -83,13 +83,13 @@ class Follower(Role):
         if is_new_round:
             self.round = message.round
         has_previous = log.matches(message.previous)
-        has_capacity = not state.is_full or (state.reserve_room(entries) if has_previous else not self.verified)
+        has_capacity = not state.is_full or (state.reserve_space(entries) if has_previous else not self.verified)
         if entries and (state.state_damage or not has_capacity):
-            # There is no room: these entries and those behind them are answered with contact alone. The leader tries
-            # again after a while. If it were told where the logs meet, it would try at once, for as long as this disk
-            # is full. So only a leader that doesn't know it yet is told: there may be room for what is lacking.
-            # A replica whose state is damaged takes no entries either. It can't lead, and would refuse its vote to
-            # whoever lacks them: if the leader lost them, nobody could lead any more.
+            # These entries cannot be stored, so reply as to a heartbeat; the leader retries after a timeout. A
+            # rejection with a hint would make it retry immediately for as long as the disk is full. A hint is therefore
+            # sent only if the leader doesn't know the match point yet, since the missing entries may fit. A replica
+            # with damaged state accepts no entries either. It can't lead, and would refuse to vote for nodes that lack
+            # them, so if the leader lost them no node could be elected.
             self.told_commit = max(self.told_commit, message.commit)
             self._acknowledge(source)
             return
@@ -106,7 +106,7 @@ class Follower(Role):
             verified = message.previous.index
         if verified > self.verified:
             self.verified = verified
-        # No further than what this leader has shown to match: what lies behind may be another leader's (Figure 2, 5).
+        # Commit only up to the verified index: later entries may be from another leader (Figure 2, 5).
         if message.commit > log.committed:
             self.told_commit = message.commit
             log.commit_to(min(message.commit, self.verified))
@@ -272,7 +272,7 @@ class Follower(Role):
             self.deadline_ms = state.draw_election_deadline()
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
-        """Start an election at once, without a pre-vote: the leader hands over (thesis §3.10)."""
+        """Start an election immediately, without a pre-vote, for a leadership transfer (thesis §3.10)."""
         state = self.state
         if source != state.leader:
             state.drop_message()
@@ -297,8 +297,8 @@ class Follower(Role):
                 state.note_change(why + lost)
                 self.owes_acknowledgement = False
             return None
-        if state.is_full and not self._has_stood_back:
-            self._has_stood_back = True
+        if state.is_full and not self._has_deferred:
+            self._has_deferred = True
             self.deadline_ms = state.now_ms + state.config.election_timeout_max_ms
             return None
         return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)

@@ -1,4 +1,4 @@
-"""How old the applied state of a replica can be, at the most, proved by this node's own clock (thesis §6.4).
+"""An upper bound on the staleness of a replica's applied state, based on the local clock (thesis §6.4).
 
 A proof says: every write that was acknowledged before `since_ms` is in the entries up to `index`. It is the answer to
 "which index must a read wait for" when the question was asked at `since_ms`; such a fact stays true for ever.

@@ -12,7 +12,7 @@ from aegis_replication._core.consensus.raft import Raft
 
 
 class Watermarks(NamedTuple):
-    """Marks of a replica at one moment that never fall, to compare it with its later self."""
+    """The monotonic values of a replica at one moment, for comparison in a later check."""
 
     term: Term
     voted_for: NodeId | None
@@ -107,7 +107,7 @@ def _check_leader(raft: Raft, role: Leader) -> None:
 
 
 def _check_members(raft: Raft, role: Leader) -> None:
-    """One change at a time, none before an own entry is committed (thesis §4.1), nothing new while handing over."""
+    """Assert one change at a time, none before a commit in this term (thesis §4.1), no append after TimeoutNow."""
     log, stack = raft.log, raft.configurations
     own = stack.index >= role.first_own
     assert not own or log.committed >= role.first_own, (

@@ -68,7 +68,7 @@ class Leader(Role):
         self.replication = Replication(state)
         self.contact = Contact(state, self.first_own, self.replication.matches)
         self.membership = Membership(state, self.replication.progress, self.first_own)
-        # The attempt to hand over that is under way: no proposals meanwhile.
+        # The leadership transfer in progress, during which proposals are refused.
         self.leadership_transfer: LeadershipTransfer | None = None
         self._succession = Succession(state, self.replication.progress)
         self._is_heartbeat_due = False
@@ -95,9 +95,9 @@ class Leader(Role):
     # --- proposals ---
 
     def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:
-        """Append a new entry; it leaves for the followers with the next output (§5.3).
+        """Append a new entry, which is sent to the followers with the next output (§5.3).
 
-        Raises Overloaded while this leader hands over, ChangePending for a configuration that may not begin yet.
+        Raises Overloaded during a leadership transfer, and ChangePending for a configuration that may not start yet.
         """
         state = self.state
         if self.leadership_transfer is not None:
@@ -125,8 +125,8 @@ class Leader(Role):
         self.contact.update_members(self.replication.progress)
 
     def on_members_forgotten(self) -> None:
-        """Part with those that only earlier configurations named: a later one was applied."""
-        self.replication.part_with_removed(self._told_commit, self.contact.round)
+        """Stop replicating to members that an applied configuration has removed."""
+        self.replication.drop_removed(self._told_commit, self.contact.round)
         self.contact.update_members(self.replication.progress)
 
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
@@ -287,7 +287,7 @@ class Leader(Role):
         if is_round_due:
             contact.confirm_reads()  # a single voter needs nobody else
         if self.leadership_transfer is not None:
-            self._send_handover(self.leadership_transfer)
+            self._send_timeout_now(self.leadership_transfer)
         return None
 
     def _take_member_step(self) -> Transition | None:
@@ -300,7 +300,7 @@ class Leader(Role):
             target = best_target(state, self.replication.progress)
             if target is None:
                 return to_follower(None, "is no voter any more")
-            self._begin_handover(target, is_last=True)
+            self._begin_transfer(target, is_last=True)
         elif (wanted := self.membership.next_step()) is not None:
             self._append(wanted)
         return None
@@ -308,11 +308,11 @@ class Leader(Role):
     # --- time ---
 
     def on_deadline(self) -> Transition | None:
-        """Make a heartbeat due, unless this leader had better stop leading."""
+        """Schedule a heartbeat, or step down if required."""
         state = self.state
         if (why := self._reason_to_step_down()) is not None:
             return to_follower(None, why)
-        if self.leadership_transfer is not None and self._is_handover_over(self.leadership_transfer):
+        if self.leadership_transfer is not None and self._is_transfer_over(self.leadership_transfer):
             if self.leadership_transfer.is_last:
                 return to_follower(None, "is no voter any more")
             self._succession.on_declined(self.leadership_transfer.target)
@@ -322,7 +322,7 @@ class Leader(Role):
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
         self._is_heartbeat_due = True
         self.replication.on_heartbeat()
-        self._begin_handover_if_better()
+        self._begin_transfer_if_better()
         return None
 
     def _next_heartbeat_ms(self) -> float:
@@ -334,7 +334,7 @@ class Leader(Role):
         return max((state.now_ms // interval_ms + 1) * interval_ms, state.now_ms + interval_ms / 4)
 
     def _reason_to_step_down(self) -> str | None:
-        """Why this leader must not keep others from leading: it hears no majority, or its disk hangs (thesis §6.2)."""
+        """Return a reason to step down (no majority responds, or the disk is stalled), or None (thesis §6.2)."""
         state = self.state
         if not self.replication.progress:
             return None
@@ -354,10 +354,10 @@ class Leader(Role):
         return f"no majority was heard for {state.config.election_timeout_min_ms:.0f} ms"
 
     def on_refused(self) -> None:
-        """Step down from now on if no majority is heard, since a peer gives this leader no connection.
+        """Enforce the quorum check from now on, because a peer has refused this leader's connection.
 
-        It may have been removed while it was cut off, and nobody will send it the entry that says so. One voice unseats
-        nobody: who is heard by a majority goes on leading.
+        The leader may have been removed during a partition, and would never receive that entry. One refusal alone does
+        not depose a leader that still reaches a majority.
         """
         self._is_refused = True
 
@@ -368,17 +368,20 @@ class Leader(Role):
     # --- connections and damaged members ---
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """Take what was on its way to `peer` for lost."""
+        """Treat the messages in flight to `peer` as lost."""
         self.replication.on_peer_disconnected(peer)
 
     def on_member_behind(self, peer: NodeId) -> None:
         """Have `peer` sent a snapshot: it asks for what this log has forgotten."""
         self.replication.on_member_behind(peer)
 
-    # --- handing over (thesis §3.10) ---
+    # --- leadership transfer (thesis §3.10) ---
 
     def transfer(self, target: NodeId | None) -> None:
-        """Begin to hand over to `target`, or to the best there is. To this node, or again to the same: no change."""
+        """Start a leadership transfer to `target`, or to the best candidate.
+
+        Does nothing if `target` is this node or the target of the transfer in progress.
+        """
         state = self.state
         if target == state.node:
             return
@@ -392,26 +395,26 @@ class Leader(Role):
             target = best_target(state, self.replication.progress)
             if target is None:
                 raise ChangeRefused(
-                    f"no other voter that wants to lead (priority above 0) gives a sign of life: {state.node} goes on"
+                    f"no other voter that wants to lead (priority above 0) is responding: {state.node} goes on"
                 )
         check_target(state, self.replication.progress, target)
-        self._begin_handover(target)
+        self._begin_transfer(target)
 
-    def _begin_handover(self, target: NodeId, *, is_last: bool = False) -> None:
+    def _begin_transfer(self, target: NodeId, *, is_last: bool = False) -> None:
         """Stop taking proposals, so that `target` can catch up."""
         state = self.state
         self.leadership_transfer = LeadershipTransfer(
             target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last
         )
 
-    def _begin_handover_if_better(self) -> None:
-        """Hand over unasked if another node had better lead."""
+    def _begin_transfer_if_better(self) -> None:
+        """Start a leadership transfer if another node is better suited to lead."""
         if self.leadership_transfer is None and not self.membership.change_refusal():
             target = self._succession.choose()
             if target is not None:
-                self._begin_handover(target)
+                self._begin_transfer(target)
 
-    def _send_handover(self, leadership_transfer: LeadershipTransfer) -> None:
+    def _send_timeout_now(self, leadership_transfer: LeadershipTransfer) -> None:
         """Tell the target to stand for election as soon as it holds the whole log."""
         state = self.state
         if leadership_transfer.may_send(
@@ -421,8 +424,8 @@ class Leader(Role):
             self.contact.lease.give_up()  # from now on another may lead at any time
             state.send(leadership_transfer.target, TimeoutNow(state.term))
 
-    def _is_handover_over(self, leadership_transfer: LeadershipTransfer) -> bool:
-        """Whether it has taken too long, or the target can no longer lead."""
+    def _is_transfer_over(self, leadership_transfer: LeadershipTransfer) -> bool:
+        """Whether the transfer has timed out or its target is no longer a voter."""
         state = self.state
         return (
             state.now_ms >= leadership_transfer.deadline_ms
@@ -430,7 +433,7 @@ class Leader(Role):
         )
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
-        """Go on leading at once: the target can't lead, and has sent the order back."""
+        """Abort the leadership transfer, because the target has declined by returning TimeoutNow."""
         leadership_transfer = self.leadership_transfer
         if leadership_transfer is None or not leadership_transfer.is_sent or leadership_transfer.target != source:
             return None  # it comes late

@@ -12,7 +12,7 @@ CLOCK_ERROR: Final = 0.1
 """No node's clock runs more than a tenth too fast or too slow: far more than quartz and its corrections ever do."""
 
 SAFE_PART: Final = (1 - CLOCK_ERROR) / (1 + CLOCK_ERROR)
-"""The part of `lease_ms` that a leader's clock may count, be it as slow as can be and the voters' as fast."""
+"""The fraction of `lease_ms` that is safe with the slowest allowed leader clock and the fastest voter clocks."""
 
 NEVER: Final = float("-inf")
 

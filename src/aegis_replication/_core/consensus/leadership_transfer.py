@@ -1,6 +1,6 @@
-"""Handing over leadership: the target catches up, then it is told to stand for election (thesis §3.10).
+"""Leadership transfer: the target catches up and is then told to start an election (thesis §3.10).
 
-All of this must take no longer than an election timeout.
+A transfer must complete within an election timeout.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,15 +11,14 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.errors import ChangeRefused, UnknownMember
 
 PAUSE = 10
-"""How many maximum election timeouts a leader waits, after it began to lead or failed to hand over, before it looks for
-a better one."""
+"""The delay after an election or a failed transfer before an automatic transfer, in maximum election timeouts."""
 
 _DOUBLINGS_MAX = 6
 """How often that pause is doubled at the most."""
 
 
 class LeadershipTransfer:
-    """One attempt to hand over. While it lasts the leader takes no proposals, so that the target can catch up."""
+    """One leadership transfer. The leader refuses proposals meanwhile, so that the target can catch up."""
 
     __slots__ = ("deadline_ms", "is_last", "last_index", "target")
 
@@ -43,7 +42,7 @@ class LeadershipTransfer:
 
 
 class Succession:
-    """Finds the voter that a leader hands over to unasked: one of higher priority, or any if its own disk is full."""
+    """Chooses the target of an automatic transfer: a voter of higher priority, or any voter if the disk is full."""
 
     __slots__ = ("_declined", "_state", "_progress", "_settled_ms")
 
@@ -65,20 +64,20 @@ class Succession:
         pause_ms = PAUSE * state.config.election_timeout_max_ms
         settled_for_ms = state.now_ms - self._settled_ms
         if state.is_full:
-            return self._with_room(settled_for_ms > pause_ms)
+            return self._target_for_full_disk(settled_for_ms > pause_ms)
         if settled_for_ms < pause_ms:
             return None
         target = better_target(state, self._progress)
         if target is None:
             return None
-        # The hand-over may fail, or not last, and writes wait meanwhile: so each one waits twice as long as the last.
+        # Back off exponentially, because a transfer blocks writes and may fail or be reversed.
         tried = state.preferred.get(target, 0)
         if settled_for_ms < pause_ms * 2 ** min(tried, _DOUBLINGS_MAX):
             return None
         state.preferred[target] = tried + 1
         return target
 
-    def _with_room(self, is_settled: bool) -> NodeId | None:
+    def _target_for_full_disk(self, is_settled: bool) -> NodeId | None:
         """Return the next voter to try while this leader's disk is full, in the hope that its disk isn't.
 
         None is tried again before all were tried and `is_settled`. So where every disk is full this leader goes on.
@@ -102,7 +101,7 @@ def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], targe
     if state.priority_of(target) == 0:
         raise ChangeRefused(f"{target} has priority 0 and never leads: name another node, or raise its priority")
     if not _is_heard(state, progress.get(target)):
-        raise ChangeRefused(f"{target} gave no sign of life lately: name another node, or see why it doesn't answer")
+        raise ChangeRefused(f"{target} did not respond recently: name another node, or see why it doesn't answer")
 
 
 def best_target(

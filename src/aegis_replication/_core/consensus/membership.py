@@ -1,11 +1,11 @@
-"""How a leader changes the members of its group, one step at a time (Raft §6; thesis §4.1 to §4.3)."""
+"""Membership changes on a leader, one step at a time (Raft §6; thesis §4.1 to §4.3)."""
 
 from collections.abc import Mapping
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.changes import (
     MemberChange,
-    add_introductions,
+    add_peer_infos,
     apply_change,
     leave_joint,
     promote_learner,
@@ -88,10 +88,10 @@ class Membership:
                 raise ChangeRefused(f"{node} runs a program that knows no users: upgrade it first")
 
     def next_step(self) -> Configuration | None:
-        """Return the configuration that is due by itself; None when there is none, or none may begin yet.
+        """Return the next automatic configuration change, or None if none is due or allowed yet.
 
-        First the way out of a joint configuration, as soon as that is committed; then what members say of themselves;
-        then a newer format that all of them know; then a learner that has caught up and was to become a voter.
+        In order of priority: leave a committed joint configuration, record the members' peer info, raise the format
+        once all members support it, and promote a learner that is marked for promotion and has caught up.
         """
         state = self._state
         now, committed = state.configuration, state.log.committed
@@ -99,7 +99,7 @@ class Membership:
             return None
         if now.is_joint:
             return leave_joint(now)
-        told = add_introductions(now, state.peer_infos, state.node)
+        told = add_peer_infos(now, state.peer_infos, state.node)
         if told is not now:
             return told
         newer = raise_format(now, state.peer_infos)
@@ -120,16 +120,16 @@ class Membership:
         if progress is None or not progress.has_caught_up:
             match = 0 if progress is None else progress.match
             raise LearnerLags(
-                f"{node} holds {match:,} of {last_index:,} entries and isn't level yet: ask again when it has caught "
+                f"{node} holds {match:,} of {last_index:,} entries and is still lagging: ask again when it has caught "
                 "up, or add it with promotion, which waits for that"
             )
 
     def _check_quorum(self, wanted: Configuration) -> None:
-        """Raise WouldLoseQuorum if too few voters of `wanted` give a sign of life."""
+        """Raise WouldLoseQuorum if too few voters of `wanted` have responded recently."""
         silent = self._silent_majority(wanted)
         if silent:
             raise WouldLoseQuorum(
-                f"{', '.join(silent)} gave no sign of life lately: no majority of {', '.join(wanted.voters)} would be "
+                f"{', '.join(silent)} did not respond recently: no majority of {', '.join(wanted.voters)} would be "
                 "left to decide anything. Start what is down, or remove it first"
             )
 
@@ -138,7 +138,7 @@ class Membership:
         here = {node for node, progress in self._progress.items() if progress.has_caught_up} | {self._state.node}
         if is_supported(now.voters, now.outgoing, here) and not is_supported(wanted.voters, wanted.outgoing, here):
             raise LearnerLags(
-                f"{', '.join(sorted(set(wanted.voters) - here))} isn't level yet, and every write would wait for it: "
+                f"{', '.join(sorted(set(wanted.voters) - here))} is still lagging, and every write would wait for it: "
                 "ask again when it has caught up (aegis node list)"
             )
 

@@ -72,7 +72,10 @@ class SnapshotReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A leader's order to start an election at once: it hands over (thesis §3.10). Who can't lead sends it back."""
+    """Tells the target of a leadership transfer to start an election now (thesis §3.10).
+
+    A target that cannot lead sends the message back.
+    """
 
     term: Term
 
@@ -169,7 +172,7 @@ class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 COMPARES_STATES: Final = 1
-"""The bit of Introduction.features that says: knows StateWanted and StateDigest."""
+"""The bit of PeerInfo.features that announces support for StateWanted and StateDigest."""
 
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest

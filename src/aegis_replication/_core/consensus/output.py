@@ -1,4 +1,4 @@
-"""What one replica wants done next. The host takes it as one batch when it is ready for it."""
+"""The output of one replica, which the host collects in batches."""
 
 import msgspec
 
@@ -14,13 +14,13 @@ class RoleChange(msgspec.Struct, frozen=True):
     role: str
     leader: NodeId | None
     why: str
-    is_alarming: bool = False  # somebody had better look at it
+    is_alarming: bool = False  # an operator should look at it
 
 
 class Output(msgspec.Struct):
-    """What one turn of a replica has brought. A replica fills it, and begins a new one when the host takes it.
+    """The output of one turn. The replica starts a new one when the host collects it.
 
-    All messages may leave at once: those that promise something about the disk were held back until it was true.
+    All messages may be sent immediately, because those that depend on a write were held until it was durable.
     """
 
     messages: list[tuple[NodeId, Message]] = []

@@ -1,4 +1,4 @@
-"""What a node says of itself when it connects, and why another node may refuse it."""
+"""The peer info that nodes exchange when they connect, and the reasons for refusing a peer."""
 
 from enum import Enum, auto
 from typing import Final
@@ -8,11 +8,11 @@ import msgspec
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
 CHECKS_ACCESS: Final = 1 << 5
-"""The bit of Introduction.features that says: enforces access rules, and knows the requests LOGIN and ACCESS."""
+"""The bit of PeerInfo.features that announces access control and the LOGIN and ACCESS requests."""
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):
-    """What a node says of itself in the handshake of every connection with a peer.
+    """A node's description of itself, sent in the handshake of every peer connection.
 
     Each field travels in the field of `wire.Hello` that has its name, so a new fact needs one field here and one there.
     """
@@ -22,18 +22,18 @@ class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     priority: int = 1  # how much it wants to lead, see RaftConfig
     configuration: EntryId = NOTHING  # the entry that holds the configuration in force there
     format_highest: int = FORMAT_LOWEST  # the newest format that it can read and write
-    has_log: bool = False  # whether it holds more of any group than the entry that every founder makes for itself
-    origin: int = 0  # of the cluster that its data is from, see Configuration; 0: of none, or not known yet
+    has_log: bool = False  # whether it holds more of any group than the bootstrap entry
+    origin: int = 0  # the cluster id of its data, see Configuration; 0: of none, or not known yet
     features: int = 0  # bits: which messages its program knows beside those of the first version
     commands: bytes = b""  # the commands that its program reads, see state_machine.member_programs; b"": not told
     python: str = ""  # the version of Python that it runs on; "": not told
     client_address: str = ""  # where its clients connect; "": nowhere
     is_sharded: bool = False  # whether its cluster has a catalog and shards
-    sharding: str = ""  # the settings with which it would found shards, see Sharding.describe; "": none
+    sharding: str = ""  # the settings with which it would bootstrap shards, see Sharding.describe; "": none
 
 
 class Cause(Enum):
-    """What a node holds against a peer."""
+    """The category of a peer refusal."""
 
     FORMAT = auto()  # its program can't read what the group writes
     DIRECTORY = auto()  # it is known with another data directory
@@ -43,7 +43,7 @@ class Cause(Enum):
 
 
 class PeerRefusal(msgspec.Struct, frozen=True, gc=False):
-    """Why a peer gets no connection."""
+    """The reason why a peer's connection is refused."""
 
     cause: Cause  # for decisions
     reason: str  # for people: what is wrong, and what to do

@@ -1,4 +1,4 @@
-"""What a leader knows of one follower (Raft Figure 2, "Volatile state on leaders"; thesis §10.2.1)."""
+"""The replication progress of one follower (Raft Figure 2, "Volatile state on leaders"; thesis §10.2.1)."""
 
 from collections import deque
 from enum import Enum
@@ -67,8 +67,8 @@ class Progress:
         self.moved_ms = now_ms
         # Since when the follower owes an acknowledgement for what was sent; None: it owes none.
         self.owed_ms: float | None = None
-        # How long the next acknowledgement may take: twice as long as the last, and twice as long again after each that
-        # was given up. A slow link isn't one that loses packets.
+        # The retransmission timeout: twice the last acknowledgement's delay, doubled after each expiry, so that a slow
+        # link is not mistaken for a lossy one.
         self.patience_ms = 0.0
         # Highest round that the follower has answered in this term. Only rises.
         self.round = 0
@@ -117,12 +117,12 @@ class Progress:
         self.next = last_index + 1
 
     def acknowledge(self, matched: LogIndex, now_ms: float) -> bool:
-        """Note that everything up to `matched` is durable on the follower; says whether that is news.
+        """Record that entries up to `matched` are durable on the follower, and return whether `match` advanced.
 
         An old acknowledgement changes nothing.
         """
-        is_news = matched > self.match
-        if is_news:
+        is_newer = matched > self.match
+        if is_newer:
             self.match = matched
             self.moved_ms = now_ms
             if self.owed_ms is not None:
@@ -131,13 +131,13 @@ class Progress:
             in_flight = self.in_flight
             while in_flight and in_flight[0][0] <= matched:
                 self.in_flight_bytes -= in_flight.popleft()[1]
-        elif self.mode is PROBE and (is_news or 0 < self.next - 1 <= matched):
+        elif self.mode is PROBE and (is_newer or 0 < self.next - 1 <= matched):
             self.start_replicating(now_ms)
-        if is_news:
+        if is_newer:
             self.owed_ms = now_ms if self.in_flight else None
         if self.next <= matched:  # while a snapshot is on its way, too: an earlier append may be acknowledged then
             self.next = matched + 1
-        return is_news
+        return is_newer
 
     def on_lost(self, refused: LogIndex, now_ms: float) -> None:
         """Ask again where the logs meet: the follower lacks entry `refused`, which it had acknowledged."""
@@ -151,10 +151,10 @@ class Progress:
         """
         return self.match >= index and self.mode is not SNAPSHOT
 
-    def has_lost_patience(self, now_ms: float, least_ms: float, most_ms: float) -> bool:
-        """Whether nothing has moved for so long that what is on its way must be taken for lost.
+    def has_timed_out(self, now_ms: float, least_ms: float, most_ms: float) -> bool:
+        """Whether the retransmission timeout has expired, so that the messages in flight count as lost.
 
-        If so, the next answer may take twice as long, up to `most_ms`.
+        If so, the timeout doubles, up to `most_ms`.
         """
         patience_ms = max(least_ms, self.patience_ms)
         if now_ms - self.moved_ms < patience_ms:

@@ -1,4 +1,4 @@
-"""What a majority of voters agree on: pure arithmetic (Raft §5.3; joint: thesis §4.3)."""
+"""Quorum arithmetic (Raft §5.3; joint consensus: thesis §4.3)."""
 
 from collections.abc import Collection, Mapping
 from typing import Final

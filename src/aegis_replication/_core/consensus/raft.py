@@ -59,17 +59,17 @@ class Raft(ReplicaView):
         state_damage: str = "",
         founding: Bootstrap | None = None,
     ) -> None:
-        """Start as a follower with what the disk holds; an empty disk and `bootstrap` make the group's first entry.
+        """Start as a follower from the recovered state. On an empty disk, `bootstrap` becomes the first entry.
 
-        That entry is (term 1, index 1, stamp 1) and the same bytes on every node, so it counts as held by all. A lone
-        founder makes it when `founding` lets it begin: members of an earlier cluster began with another one.
-        `applied` says how far the machine is, by a disk of its own; so far all is committed. `state_damage` says why it
-        doesn't show what the recovered snapshot holds. Raises StorageError when this can't be one replica's state.
+        That entry (term 1, index 1, stamp 1) is identical on every node, so it counts as replicated. A sole initial
+        voter creates it only when the guard `founding` allows, because an earlier cluster has a different first entry.
+        `applied` is the position of a machine with its own storage; entries up to it are committed. `state_damage` is
+        the reason why the recovered snapshot could not be loaded. Raises StorageError if the state is inconsistent.
         """
         state = recover(node, group, config, recovered, random, now_ms, applied, state_damage)
         state.founding = founding
         super().__init__(state, Follower(state, to_follower(None, "started")))
-        # Gets back whole what this node's disk has damaged.
+        # Fetches damaged entries and state from peers.
         self.repair = Repair(state)
         # Ticket of the last read taken. Never used twice.
         self._ticket = 0
@@ -113,7 +113,7 @@ class Raft(ReplicaView):
         self._deliver(source, message)
 
     def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
-        """Note what `node`, perhaps this one, says of itself on a connection that was let pass."""
+        """Record the peer info of `node`, which is this node or a peer whose connection was accepted."""
         state = self._state
         state.peer_infos[node] = introduction
         if state.is_damaged:
@@ -122,12 +122,12 @@ class Raft(ReplicaView):
             state.guests[node] = introduction.configuration
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """Take what was on its way to `peer` for lost: its connection ended. Who connects next may be another node."""
+        """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
         self._state.peer_infos.pop(peer, None)
         self._change_role(self._role.on_peer_disconnected(peer))
 
     def on_refused(self) -> None:
-        """Note that a peer has said who it is, and that it gives this node no connection."""
+        """Record that a peer identified itself and refused this node's connection."""
         self._role.on_refused()
 
     # --- input: the catalog, for a shard ---
@@ -171,7 +171,7 @@ class Raft(ReplicaView):
         return self._leader_role().propose_change(change, joint=joint)
 
     def set_lease(self, lease_ms: int) -> Entry | None:
-        """Have a lease of `lease_ms` (0: none) from now on; None when it is so. Raises NotLeader, ChangePending."""
+        """Set the lease to `lease_ms` (0: off). Returns None if unchanged. Raises NotLeader or ChangePending."""
         return self._leader_role().set_lease(lease_ms)
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
@@ -179,9 +179,10 @@ class Raft(ReplicaView):
         self._leader_role().change_access(change)
 
     def transfer(self, target: NodeId | None = None) -> None:
-        """Hand leadership over to `target`, or to the best there is; it is done when this replica no longer leads.
+        """Start a leadership transfer to `target`, or to the best candidate.
 
-        Proposals are refused meanwhile. Given up after an election timeout. Raises NotLeader or ChangeRefused.
+        The transfer is complete when this replica no longer leads, and is aborted after an election timeout. Proposals
+        are refused meanwhile. Raises NotLeader or ChangeRefused.
         """
         self._leader_role().transfer(target)
 
@@ -250,30 +251,31 @@ class Raft(ReplicaView):
         if compaction.is_contradicted(state.log, meta):
             state.on_contradiction(meta.index, source)
             return False
-        is_news = compaction.install(state, source, meta)
+        is_newer = compaction.install(state, source, meta)
         if isinstance(self._role, Follower) and source == state.leader:
             self._role.on_installed(meta.id)
-        return is_news
+        return is_newer
 
     # --- input: this node's machine ---
 
     def wait_for_state(self) -> None:
         """Vote and keep the log, but lead only after `go_on`: the state that the log begins after is being loaded."""
-        self._stand_back("loads its state")
+        self._decline_leadership("loads its state")
 
     def go_on(self) -> None:
         """Lead again if elected: the machine can apply what is committed."""
         self._state.is_halted = False
 
     def halt(self, why: str, *, since: str = "can't apply what is committed") -> None:
-        """Lead no more until `go_on`, mostly since the machine can apply nothing more; vote, and keep the log, as ever.
+        """Decline leadership until `go_on`, usually because the machine cannot apply entries.
 
-        Operators are told `why`, and the callers of a leader that it steps down `since` something is so.
+        The replica still votes and replicates the log. `why` is logged for operators, and `since` is the reason given
+        for stepping down.
         """
-        self._stand_back(since)
+        self._decline_leadership(since)
         self._state.note_change(why, is_alarming=True)
 
-    def _stand_back(self, why: str) -> None:
+    def _decline_leadership(self, why: str) -> None:
         """Leave it to others to lead. A candidate stops too: it could win the election that it has begun."""
         self._state.is_halted = True
         if not isinstance(self._role, Follower):
@@ -373,7 +375,7 @@ class Raft(ReplicaView):
             state.leader = transition.leader
             role = ROLES[transition.role](state, transition)
             if isinstance(old, Follower) and transition.role == FOLLOWER and transition.leader is None:
-                # Only a leader or a vote given buys time (Figure 2, Followers), not somebody's later term.
+                # Only a leader's message or a granted vote resets the election timer (Figure 2, Followers).
                 role.deadline_ms = old.deadline_ms
             self._role = role
             state.role_name = role.name

@@ -19,7 +19,7 @@ def is_new(recovered: RecoveredGroup) -> bool:
 
 
 def is_unused(recovered: RecoveredGroup) -> bool:
-    """Whether this disk holds at most the one entry that every founder makes for itself."""
+    """Whether this disk holds at most the bootstrap entry, which each initial voter creates itself."""
     return recovered.snapshot is None and recovered.base == NOTHING and len(recovered.entries) <= 1
 
 
@@ -99,7 +99,7 @@ def recover(
 
 
 def make_first_entry(state: ReplicaState, configuration: Configuration) -> None:
-    """Append the first entry of a new group. Every founder makes the same one for itself."""
+    """Append the bootstrap entry of a new group. Every initial voter creates an identical one."""
     if state.term == 0:
         state.enter_term(1)
     entry = state.log.append_new(1, int(Kind.CONFIGURATION), configuration.encode(), stamp=1)

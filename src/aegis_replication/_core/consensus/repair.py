@@ -1,13 +1,12 @@
-"""Repair of what a replica's disk has damaged (Protocol-aware recovery, Alagappan et al., FAST'18).
+"""Repair of damaged entries and snapshots (Protocol-aware recovery, Alagappan et al., FAST'18).
 
-The disk still tells the id of each damaged entry, so the replica votes by its log as ever. It does not stand for
-election, acknowledges and applies nothing from the first damaged entry on, and asks the others for exactly those
-entries. Whoever holds one whole sends it, in any role and in any term: the same id is the same entry everywhere (Log
-Matching, §5.3).
+The id of a damaged entry is still known, so the replica votes normally. It does not stand for election, neither
+acknowledges nor applies entries from the first damaged one on, and requests exactly the damaged entries from its peers.
+Any peer with an intact copy sends it, in any role or term, because equal ids mean equal entries (Log Matching, §5.3).
 
-When the snapshot is damaged that the log begins after, the log still knows all that a vote is about: term and vote,
-each entry's id, and the members. So the replica votes as ever. It does not stand for election, takes and applies
-nothing, and waits for a leader's snapshot that reaches as far.
+If the snapshot that precedes the log is damaged, the term, vote, entry ids and members are still known, so the replica
+also votes normally. It does not stand for election, accepts and applies no entries, and waits for a leader's snapshot
+that is at least as recent.
 """
 
 from aegis_replication._base.ids import NodeId

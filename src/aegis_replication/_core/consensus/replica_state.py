@@ -1,4 +1,4 @@
-"""What every replica holds, whatever its role (Raft Figure 2, "State": persistent and volatile on all servers)."""
+"""The replica state shared by all roles (Raft Figure 2, "State": persistent and volatile on all servers)."""
 
 from collections.abc import Sequence
 from random import Random
@@ -17,11 +17,11 @@ from aegis_replication._core.consensus.transition import FOLLOWER
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
 
 RECORD_BYTES: Final = 64
-"""What an entry takes in the log beside its frame, at the most."""
+"""The maximum storage overhead of an entry beyond its frame."""
 
 
 class ReplicaState(PersistentState):
-    """The persistent state, and beside it all that outlives a role and is forgotten when the process ends."""
+    """The persistent state, plus the volatile state that survives role changes."""
 
     __slots__ = (
         "applied_to",
@@ -74,9 +74,9 @@ class ReplicaState(PersistentState):
         self.heard_ms = NEVER
         # How old what is applied here can be.
         self.freshness = Freshness(log.last_index)
-        # How often this node, leading, has handed over to each node because that has a higher priority.
+        # The number of leadership transfers attempted to each node because of its higher priority.
         self.preferred: dict[NodeId, int] = {}
-        # What each node said of itself when it connected last, this one included.
+        # The latest peer info of each node, including this one.
         self.peer_infos: dict[NodeId, PeerInfo] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
         self.guests: dict[NodeId, EntryId] = {}
@@ -84,7 +84,7 @@ class ReplicaState(PersistentState):
         self.listens_to_all = False
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
         self.known_committed = NOTHING
-        # What the node of a new directory has to know before it begins a cluster; None: the directory isn't new.
+        # The bootstrap guard, or None if this node needs none.
         self.founding: Bootstrap | None = None
         # Messages from peers that made no sense and were dropped.
         self.dropped = 0
@@ -113,7 +113,7 @@ class ReplicaState(PersistentState):
         return self.configurations.current.is_voter(self.node)
 
     def priority_of(self, node: NodeId) -> int:
-        """How much `node` wants to lead, as it said itself; 1, as most have, if it didn't."""
+        """Return the leadership priority that `node` announced, or the default of 1."""
         told = self.peer_infos.get(node)
         return 1 if told is None else told.priority
 
@@ -129,7 +129,7 @@ class ReplicaState(PersistentState):
         return self.guests.get(node, NOTHING) <= stack.newest
 
     def forget_strangers(self) -> None:
-        """Forget what nodes said of themselves that have left: another node may be added under the same name."""
+        """Drop the peer info of nodes that have left, since another node may be added under the same name."""
         for node in [node for node in self.peer_infos if self.is_stranger(node) and node != self.node]:
             del self.peer_infos[node]
 
@@ -139,9 +139,9 @@ class ReplicaState(PersistentState):
         self.note_origin()
 
     def note_origin(self) -> None:
-        """Remember which cluster this log is from, if that isn't known yet: the leader's, whose log it begins to share.
+        """Adopt the leader's cluster id if none is known yet.
 
-        An applied configuration says it only where the leader doesn't: old entries may be from before a recovery.
+        The applied configuration is used only if the leader announces no id, since old entries may predate a recovery.
         """
         told = self.peer_infos.get(self.leader or "")
         origin = 0 if told is None else told.origin or self.configurations.oldest.origin
@@ -171,8 +171,8 @@ class ReplicaState(PersistentState):
         """Whether this node's disk is full. Then it leads only if nobody else does, and takes few entries more."""
         return self.room_bytes is not None
 
-    def reserve_room(self, entries: Sequence[Entry]) -> bool:
-        """Reserve room on the disk for those of `entries` that aren't held yet; False if there isn't enough."""
+    def reserve_space(self, entries: Sequence[Entry]) -> bool:
+        """Reserve disk space for the `entries` that are not in the log yet. Return False if they don't fit."""
         if self.room_bytes is None:
             return True
         log = self.log

@@ -1,7 +1,7 @@
-"""How a leader copies its log to the other members (Raft §5.3, §7; thesis §10.2.1).
+"""Log replication from the leader to the other members (Raft §5.3, §7; thesis §10.2.1).
 
-Appends follow each other without waiting for answers, as far as a follower's window allows. Whatever may be lost on the
-way is sent again, and whoever lacks what the log has forgotten needs a snapshot.
+Appends are pipelined up to each follower's window. Messages that may have been lost are retransmitted, and a follower
+that needs compacted entries receives a snapshot.
 """
 
 from typing import Final
@@ -12,13 +12,12 @@ from aegis_replication._core.consensus.progress import PROBE, REPLICATE, SNAPSHO
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.log import NOTHING, Entry, EntryId
 
-SNAPSHOT_PATIENCE: Final = 10
-"""For how many maximum election timeouts a snapshot, or entries over the slowest link, may stand still before they are
-taken for lost."""
+STALL_TIMEOUTS: Final = 10
+"""How long a snapshot or append may stall at most before it counts as lost, in maximum election timeouts."""
 
 
 class Replication:
-    """How far each other member has got, and what it is sent next."""
+    """Tracks each follower's progress and decides what to send next."""
 
     __slots__ = ("_state", "matches", "progress")
 
@@ -49,7 +48,7 @@ class Replication:
             progress.incarnation = incarnation
         self.matches[state.node] = state.log.durable
 
-    def part_with_removed(self, commit: LogIndex, round_: int) -> None:
+    def drop_removed(self, commit: LogIndex, round_: int) -> None:
         """Forget members that have left, after a last heartbeat by which they learn of it."""
         removed = self.progress.keys() - self._state.configurations.members
         for peer in sorted(removed):
@@ -143,32 +142,32 @@ class Replication:
             progress.start_probing(meeting.index + 1, state.now_ms, is_searching=is_searching)
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """Take what was on its way to `peer` for lost, and ask where its log ends once it is heard again."""
+        """Treat messages in flight to `peer` as lost, and probe its log when it responds again."""
         if (progress := self.progress.get(peer)) is not None:
             progress.start_probing(progress.match + 1, self._state.now_ms)
             progress.is_probing, progress.patience_ms, progress.owed_ms = True, 0.0, None
 
     def on_heartbeat(self) -> None:
-        """Give up what has been on its way for too long, and find out who has caught up."""
+        """Expire overdue messages in flight, and check which followers have caught up."""
         state = self._state
         for peer, progress in self.progress.items():
-            self._give_up_lost(peer, progress)
+            self._expire_in_flight(peer, progress)
             progress.check_catching_up(state.log.last_index, state.now_ms, state.config.election_timeout_min_ms)
 
-    def _give_up_lost(self, peer: NodeId, progress: Progress) -> None:
-        """Take what was on its way to a follower for lost, if nothing has come of it for long."""
+    def _expire_in_flight(self, peer: NodeId, progress: Progress) -> None:
+        """Treat the messages in flight to a follower as lost if their timeout has expired."""
         state = self._state
         config = state.config
-        most_ms = SNAPSHOT_PATIENCE * config.election_timeout_max_ms
+        most_ms = STALL_TIMEOUTS * config.election_timeout_max_ms
         if progress.mode is PROBE:
             # The follower is there and doesn't answer: question or answer was lost, or the link is slow.
             # One whose disk is damaged or full takes no entries for a while, and is asked again soon.
-            if progress.heard_ms > progress.moved_ms and progress.has_lost_patience(
+            if progress.heard_ms > progress.moved_ms and progress.has_timed_out(
                 state.now_ms, config.heartbeat_interval_ms, config.election_timeout_max_ms
             ):
                 progress.is_probing = progress.is_searching = False
         elif progress.mode is REPLICATE:
-            if progress.in_flight and progress.has_lost_patience(state.now_ms, config.election_timeout_min_ms, most_ms):
+            if progress.in_flight and progress.has_timed_out(state.now_ms, config.election_timeout_min_ms, most_ms):
                 progress.start_probing(progress.match + 1, state.now_ms)
         elif state.now_ms - progress.moved_ms >= most_ms:
             if not self.is_heard(progress):
@@ -184,5 +183,5 @@ class Replication:
         return self._state.now_ms - progress.heard_ms < self._state.config.election_timeout_max_ms
 
     def heard_matches(self) -> dict[NodeId, LogIndex]:
-        """How far each follower is that was heard lately."""
+        """Return the match index of each follower that has responded recently."""
         return {peer: progress.match for peer, progress in self.progress.items() if self.is_heard(progress)}

@@ -39,7 +39,7 @@ class Role:
         return None
 
     def on_persisted(self) -> Transition | None:
-        """Use that more of the log is durable."""
+        """React to more of the log becoming durable."""
         return None
 
     def on_peer_disconnected(self, peer: NodeId) -> Transition | None:

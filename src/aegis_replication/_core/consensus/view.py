@@ -1,4 +1,4 @@
-"""What others may read of a replica: its state and its role. Nothing here decides or changes anything."""
+"""A read-only view of a replica's state and role."""
 
 from collections.abc import Mapping
 
@@ -72,7 +72,7 @@ class ReplicaView:
 
     @property
     def leadership_transfer(self) -> LeadershipTransfer | None:
-        """The attempt to hand over that is under way."""
+        """The leadership transfer in progress, or None."""
         return self._role.leadership_transfer if isinstance(self._role, Leader) else None
 
     @property
@@ -93,7 +93,7 @@ class ReplicaView:
 
     @property
     def dropped(self) -> int:
-        """How many messages from peers made no sense."""
+        """The number of peer messages that were dropped as invalid."""
         return self._state.dropped
 
     # --- log ---
@@ -105,7 +105,7 @@ class ReplicaView:
 
     @property
     def origin(self) -> int:
-        """Which cluster the log is from, as Configuration.origin; 0: not known yet."""
+        """The cluster id (Configuration.origin), or 0 if unknown."""
         return self._state.origin
 
     @property
@@ -114,7 +114,7 @@ class ReplicaView:
         return self._state.applied_to
 
     def snapshot_meta(self) -> SnapshotMeta:
-        """What a snapshot says of itself that is taken now, once all that was handed out is applied."""
+        """Return the metadata for a snapshot of the state at `applied_to`."""
         state = self._state
         index = state.applied_to
         at, configuration = state.configurations.at(index)
@@ -141,7 +141,7 @@ class ReplicaView:
 
     @property
     def peer_infos(self) -> Mapping[NodeId, PeerInfo]:
-        """What each node said of itself last."""
+        """The latest peer info of each node."""
         return self._state.peer_infos
 
     @property

@@ -81,7 +81,7 @@ def answer_vote(state: ReplicaState, source: NodeId, message: RequestVote) -> bo
 
 
 def votes_held_until_ms(state: ReplicaState) -> float:
-    """Until when this node votes for nobody, unless the leader hands over: a leader may count on it (thesis §6.4.1).
+    """Return until when this node withholds votes for a lease, except in a leadership transfer (thesis §6.4.1).
 
     By any configuration held: the newest may have died with its leader, which this disk doesn't know yet. A node that
     has just started doesn't know whom it heard before, so it waits as long as that may matter.

@@ -89,7 +89,7 @@ class ReplicationEngine:
         self.home = self.replicas[min(groups)]
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
         self._others_due_ms = now_ms if len(groups) > 1 else inf
-        # Whether some log holds more than its first entry, which every founder makes for itself. Peers are told so.
+        # Whether any log holds more than the bootstrap entry, which each initial voter creates itself. Sent to peers.
         self.has_log = any(replica.raft.log.last_index > 1 for replica in self.replicas.values())
         # The cluster id according to the home group, or 0 if unknown. Once set, it never changes.
         self.origin = self.home.raft.origin

@@ -33,7 +33,7 @@ def decode_export(export: object) -> list[Piece]:
     except UNDECODABLE as error:
         raise UndecodableBytes(f"the export is malformed ({error}): make another one") from None
     if not pieces or pieces[-1].seen is None:
-        raise UndecodableBytes("the export lacks its end: make another one")
+        raise UndecodableBytes("the export is incomplete: make another one")
     return pieces
 
 

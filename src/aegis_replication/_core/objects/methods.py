@@ -1,4 +1,4 @@
-"""The methods of each type that clients may call, a call as bytes, and carrying one out on a replica."""
+"""The methods that clients may call on each CRDT type, and the encoding and execution of calls."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -139,7 +139,10 @@ def _check_size(encoded: bytes) -> None:
 
 
 def prepare(root: Replica, call: Call) -> Iterator[int]:
-    """Order the lists and texts that a call needs, and yield the costs. At once, that could outlast an election."""
+    """Build the element order of the lists and texts that a call needs, and yield the cost of each step.
+
+    Doing this in one step could take longer than an election timeout.
+    """
     if not isinstance(root, ORMap | List | Text):
         return
     target, context = _find(root, call.path), call.kwargs.get("context")

@@ -13,7 +13,7 @@ from aegis_replication.crdt import Delta, kernel
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 
 Work: TypeAlias = Iterator[int]
-"""Long work in steps. Each yields its cost, of which a small update has 1."""
+"""Incremental work. Each step yields its cost, where a small update costs 1."""
 
 BYTES_PER_COST: Final = 256
 _DIGESTED_PER_COST: Final = 16

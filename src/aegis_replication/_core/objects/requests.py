@@ -65,7 +65,7 @@ class Wait(_Request, frozen=True, tag="wait"):
 
 
 class Listing(_Request, frozen=True, tag="list"):
-    """List a page of the objects whose names begin with `name`, behind the name and type `after`."""
+    """List a page of the objects whose names begin with `name`, starting after the name and type `after`."""
 
     after: tuple[str, str] = ("", "")
 
@@ -85,7 +85,7 @@ class Import(_Request, frozen=True, tag="import"):
 
 
 class Leave(_Request, frozen=True, tag="leave"):
-    """Refuse updates for LEAVE_MS. The answer's marks are all changes of the node. The name is empty."""
+    """Refuse updates for LEAVE_MS. The reply carries the node's full version vector. The name is empty."""
 
 
 Changing: TypeAlias = Open | Update | Import | Leave

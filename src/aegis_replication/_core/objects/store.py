@@ -24,7 +24,7 @@ from aegis_replication.crdt import Delta, Replica
 from aegis_replication.errors import ActorReused, LimitExceeded, WrongObjectType
 
 ObjectId: TypeAlias = tuple[str, str]
-"""An object's name and its type's. Nodes that are apart may give one name to two types: then both objects stay."""
+"""An object's name and type name. If partitioned nodes use one name for two types, both objects are kept."""
 
 _MEBIBYTE: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 32  # of a change, beside its name and entries
@@ -33,7 +33,7 @@ _WALKED_BYTES_PER_COST: Final = 4096
 
 
 class ObjectLimits(msgspec.Struct, frozen=True):
-    """How much a node keeps of objects, and how much it does at once."""
+    """Limits on the object data that a node keeps and on the work that it does at once."""
 
     objects: int = 100_000  # a node with so many makes no more, but learns those of others
     object_bytes: int = 4 * _MEBIBYTE  # a larger object takes no updates that add to it
@@ -130,7 +130,7 @@ class ObjectStore:
         return self.objects[id].marks if id in self.objects else {}
 
     def page(self, prefix: str, after: ObjectId, count: int) -> list[ObjectId]:
-        """Return the first `count` objects behind `after` whose names begin with `prefix`."""
+        """Return the first `count` objects that sort after `after` and whose names begin with `prefix`."""
         return nsmallest(count, [id for id in self.objects if id > after and id[0].startswith(prefix)])
 
     # --- changes ---

@@ -1,4 +1,4 @@
-"""Marks: for each actor, the number of one of its changes. They say how far a node, an object or a client has come."""
+"""Version vectors: the number of each actor's latest change known to a node, an object or a client."""
 
 from typing import Annotated, TypeAlias
 
@@ -9,12 +9,12 @@ Versions: TypeAlias = dict[str, Number]
 
 
 def covers(marks: Versions, other: Versions) -> bool:
-    """Return whether `marks` reach at least as far as `other` for every actor."""
+    """Return whether the version vector `marks` is at least `other` for every actor."""
     return all(marks.get(actor, 0) >= number for actor, number in other.items())
 
 
 def advance(marks: Versions, other: Versions) -> None:
-    """Raise `marks` so that they cover `other`."""
+    """Merge `other` into the version vector `marks`."""
     for actor, number in other.items():
         if number > marks.get(actor, 0):
             marks[actor] = number

@@ -36,7 +36,7 @@ def reply_invalid(caller: Caller, error: InvalidArgument) -> Reply:
 
 
 def reply_refused(caller: Caller, error: AegisError) -> Reply:
-    """Reply that an operator's change or hand-over was refused."""
+    """Reply that a membership change or leadership transfer was refused."""
     return reply_with(caller, wire.CHANGE_REFUSED, (type(error).__name__, str(error)))
 
 

@@ -54,7 +54,7 @@ HELLO_BYTES_MAX: Final = 4096
 REQUEST_VOTE, VOTE_REPLY, APPEND, APPEND_REPLY, INSTALL_SNAPSHOT, SNAPSHOT_REPLY, TIMEOUT_NOW = range(1, 8)
 READ_INDEX, READ_INDEX_REPLY, ENTRIES_WANTED, ENTRY_FOUND, ENTRIES_LACKED = range(8, 13)
 NODE_MESSAGE: Final = 13  # between nodes, not replicas: an array that begins with a tag
-ALIVE: Final = 14  # a sign of life, empty: the side that dialed sends it, the other one answers with one
+ALIVE: Final = 14  # an empty keepalive: the side that dialed sends it, the other one answers with one
 PIECE: Final = 15  # part of a large packet: u8 is it the last one | bytes
 PIECE_BYTES: Final = 256 * 1024  # a larger packet of a peer is sent in pieces, so that urgent ones fit between them
 PING: Final = 19  # answered by the client port; the requests that reach the node are in REQUESTS
@@ -473,8 +473,8 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     UNKNOWN,  # text; may or may not be applied (the node stops, or lost its place in the log)
     NOT_AN_INTEGER,  # text
     REFUSED,  # text; beyond the session's window, wrong epoch, locked: had no effect and leaves no trace
-    CHANGE_REFUSED,  # [error's name, text]; a change of members or a hand-over that can't be made as asked, or not now
-    DISK_FULL,  # text; the leader's disk has no room for more: had no effect
+    CHANGE_REFUSED,  # [error's name, text]; a membership change or leadership transfer is refused, perhaps temporarily
+    DISK_FULL,  # text; the leader's disk is full: had no effect
     LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
     MOVED,  # [the shard, if this node knows it]; the shard isn't here, or lags behind that generation: had no effect
     UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect
@@ -507,7 +507,7 @@ def encode_read(max_staleness_ms: int, query: bytes) -> bytes:
 def decode_read(body: bytes) -> tuple[int, bytes]:
     """Return how old the answer to a READ may be, in ms, and its query. Raises ProtocolError without them."""
     if len(body) < _STALENESS.size:
-        raise ProtocolError(f"a read of {len(body)} bytes says not how old its answer may be")
+        raise ProtocolError(f"a read of {len(body)} bytes is too short to contain a staleness bound")
     return _STALENESS.unpack_from(body)[0], body[_STALENESS.size :]
 
 

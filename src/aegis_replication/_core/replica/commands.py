@@ -111,7 +111,7 @@ class Commands:
         commit. If commits are slow, two entries may be in flight.
         """
         if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
-            return False  # commands gather for as long as a flush, a pause, a hand-over or a split takes
+            return False  # commands accumulate during a flush, a pause, a leadership transfer or a split
         if self._raft.configuration.needs_lift:
             return False
         waiting = self._waiting

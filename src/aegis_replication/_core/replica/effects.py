@@ -77,7 +77,7 @@ class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):
     """Another configuration is in force on a replica. The first one is that which it started with."""
 
     group: GroupId
-    index: LogIndex  # of the entry that holds it; 0: the founders' configuration, which no entry holds
+    index: LogIndex  # of the entry that holds it; 0: the bootstrap configuration, which no entry holds
     configuration: Configuration
 
 
@@ -106,7 +106,7 @@ class Effects(msgspec.Struct):
     changes: list[RoleChanged]
     configurations: list[ConfigurationChanged]
     news: list[NodeEvent]  # what else happened, for observers of this node
-    leased: list[LeasedReplies]  # for ReplicationEngine.settle_leased, with a clock read after these effects came
+    leased: list[LeasedReplies]  # for ReplicationEngine.release_leased, with a clock read after these effects came
     peer_addresses: dict[NodeId, str] | None = None  # of all other nodes ("": as at start); None: no change
 
     def __bool__(self) -> bool:

@@ -69,8 +69,8 @@ class Intake:
         if size_bytes <= capacity or not (uncommitted or unapplied):
             return ""
         if config.max_unapplied_bytes - unapplied == capacity:
-            return f"{unapplied:,} bytes of commands are committed and not yet applied, about as many as may be"
-        return f"{uncommitted:,} bytes of commands are not yet committed, about as many as may be"
+            return f"{unapplied:,} bytes of commands are committed and not yet applied, which is near the limit"
+        return f"{uncommitted:,} bytes of commands are not yet committed, which is near the limit"
 
     def next_batch(self) -> tuple[list[bytes], list[Caller]]:
         """Take out the commands of the next entry, at least one, and who waits for each."""

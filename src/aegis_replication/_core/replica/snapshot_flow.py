@@ -4,7 +4,7 @@ from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.consensus.replication import SNAPSHOT_PATIENCE
+from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
@@ -55,7 +55,7 @@ class SnapshotFlow:
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
         self.received_bytes = 0
         # How long a stalled transfer, for example after a lost connection, keeps its snapshot from being replaced.
-        self._stall_timeout_ms = SNAPSHOT_PATIENCE * raft.config.election_timeout_max_ms
+        self._stall_timeout_ms = STALL_TIMEOUTS * raft.config.election_timeout_max_ms
 
     @property
     def loading(self) -> str:

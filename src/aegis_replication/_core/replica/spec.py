@@ -33,7 +33,7 @@ class GroupSpec(msgspec.Struct):
     machine: Machine
     recovered: RecoveredGroup
     bootstrap: Configuration | None = None  # the first configuration, for an empty data directory
-    listening_ms: float = 0.0  # how long a lone founder waits for calls from members of an earlier cluster
+    listening_ms: float = 0.0  # how long a sole initial voter waits for connections from members of an earlier cluster
     snapshot_pieces: Iterable[bytes] | None = None  # the machine's state in `recovered.snapshot`
     snapshot_bytes: int = 0  # size of that snapshot, to say how much of it is loaded
     limits: ReplicaLimits = ReplicaLimits()

@@ -17,8 +17,8 @@ def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Ca
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:
         _check_transaction(body, (shard.id, session, sequence))
-        if type(body) is Prepare and (anchor := primary_of(body.transaction)) not in catalog.placements:
-            return f"shard {anchor}, the anchor of this transaction, isn't known here yet: send again"
+        if type(body) is Prepare and (primary := primary_of(body.transaction)) not in catalog.placements:
+            return f"shard {primary}, the primary shard of this transaction, isn't known here yet: send again"
     strategy = catalog.sharding.strategy
     for key in () if body is None else keys_of(body):
         token = token_of(strategy, key)
@@ -34,11 +34,11 @@ def _check_transaction(command: Any, place: tuple[GroupId, SessionId, int]) -> N
     shard, session, _ = place
     if isinstance(command, Prepare):
         if not session or primary_of(command.transaction) <= shard:
-            raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its anchor")
+            raise InvalidCommand(f"a Prepare in shard {shard} needs a session, and a higher shard as its primary shard")
     elif isinstance(command, Commit):
         if place_of(command.transaction) != place:
             raise InvalidCommand("a Commit must have the shard, session and sequence that its transaction's id names")
         if not all(FIRST_SHARD <= other < shard for other in command.others):
             raise InvalidCommand(f"a Commit in shard {shard} names {command.others[:10]}: name only lower shards")
     elif isinstance(command, Decide) and any(primary_of(transaction) != shard for transaction, _ in command.items):
-        raise InvalidCommand(f"shard {shard} is not the anchor of these transactions: send a Decide to their anchor")
+        raise InvalidCommand(f"shard {shard} is not the primary shard of these transactions: send the Decide there")

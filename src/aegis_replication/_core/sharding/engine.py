@@ -157,7 +157,7 @@ class ShardedEngine(ReplicationEngine):
         is_report_due = False
         for replica in collected.values():
             if isinstance(replica, ShardReplica):
-                if replica.has_split:  # a period begins, to report it and to found the new shard if that is known
+                if replica.has_split:  # a period begins, to report it and to bootstrap the new shard if that is known
                     replica.has_split, self._next_period_ms = False, self.now_ms
                 if replica.has_new_members:
                     self._reconcile(replica)

@@ -86,7 +86,7 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
     _member(source, catalog)
     state, before = _member(target, catalog).state, placement.shard.voters
     if target in before and source not in before:
-        return catalog  # the request has come before
+        return catalog  # a retry: the request is idempotent
     if target in before or source not in before:
         raise ChangeRefused(f"shard {shard} is on {', '.join(before)}: move it from one of them to another node")
     if state not in HOLDING:

@@ -92,7 +92,7 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
     yield from _majority_notes(catalog, node_reports)
     for node, report in sorted(node_reports.reports.items()):
         if report.is_full:
-            yield f"the disk of {node} is full, so no replica moves there: make room, or decommission the node"
+            yield f"the disk of {node} is full, so no replica moves there: free some space, or decommission the node"
     if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, node_reports)):
         yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
     if is_half_silent(catalog, node_reports):

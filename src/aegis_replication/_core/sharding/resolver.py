@@ -53,7 +53,7 @@ class Resolver:
         random: Random,
     ) -> None:
         self._home, self._replicas, self._touch, self._saved, self._random = home, replicas, touch, saved, random
-        self.due_ms = inf  # of the next look; infinite while nothing is unsettled
+        self.due_ms = inf  # of the next scan; infinite while no transaction is unresolved
         # The commands that this node's replicas have yet to answer, by request number.
         self.pending: dict[int, tuple[GroupId, Resolution]] = {}
         self._number = 0
@@ -82,7 +82,7 @@ class Resolver:
         self._send(steps, effects)
 
     def on_message(self, shard: GroupId, message: Settle, effects: Effects) -> None:
-        """Propose a settling command if this node leads `shard`; else pass it on while it has hops left."""
+        """Propose a resolution command if this node leads `shard`. Otherwise forward it while it has hops left."""
         replica = self._touch(shard)
         if replica is not None and replica.raft.is_leader:
             self._propose(replica, message.command, effects)
@@ -90,7 +90,7 @@ class Resolver:
             effects.messages.append((target, shard, Settle(message.command, message.hops - 1)))
 
     def take_replies(self, effects: Effects) -> None:
-        """Take the replies to settling commands out of `effects`, and send the steps that follow from them."""
+        """Remove the replies to resolution commands from `effects`, and send the follow-up steps."""
         while packets := [packet for connection, packet in effects.replies if connection == _CONNECTION]:
             effects.replies[:] = [reply for reply in effects.replies if reply[0] != _CONNECTION]
             steps: list[resolution.Step] = []
@@ -116,7 +116,7 @@ class Resolver:
         return self._random.choice([node for node in holders if node in connected] or holders) if holders else None
 
     def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
-        """Give a settling command to a replica that leads, unless the same one is under way there."""
+        """Submit a resolution command to a leader replica, unless the same command is already pending there."""
         try:
             command = _RESOLUTION.decode(encoded)
         except UNDECODABLE:

@@ -1,7 +1,7 @@
 """The catalog that a node acts on: the newest one that its own disk holds as a snapshot.
 
-A restart replays old entries. A node that acted on them would found shards that have left it long ago, and free those
-that have come back. A saved catalog never goes back, and it is there at once, also without the catalog's majority.
+A restart replays old entries. A node that acted on them would bootstrap shards that moved away long ago, and free those
+that have returned. A saved catalog never regresses, and is available at startup even without a catalog majority.
 """
 
 from aegis_replication._base.ids import LogIndex

@@ -27,7 +27,7 @@ _BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log
 class ShardOptions(msgspec.Struct, frozen=True):
     """What the engine of a sharded cluster is given beside its groups."""
 
-    founding: Sharding | None = None  # the settings of a new cluster; None: this node leaves founding to others
+    founding: Sharding | None = None  # the settings of a new cluster; None: this node leaves the bootstrap to others
     site: Site = Site()
     make_machine: Callable[[], Machine] = shard_machine  # for a shard that the disk holds nothing of
 

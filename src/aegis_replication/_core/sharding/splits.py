@@ -71,7 +71,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
     """Return the catalog with an operator's order. Raises InvalidArgument, ChangeRefused or ChangePending."""
     shard = placement.shard
     if request.generation < shard.generation:
-        return catalog  # the request has come before
+        return catalog  # a retry: the request is idempotent
     at = None if request.at is None else _token_within(request.at, placement, catalog)
     if placement.split is not None and placement.split.at == at:
         return catalog

@@ -1,4 +1,4 @@
-"""The changes that a user's command makes, so that they can be undone if it raises.
+"""The undo journal, which rolls back the changes of a user's command if the command raises.
 
 While a command runs, the journal keeps the old value of each key of a dict attribute that the command wrote (or got a
 mutable value of), and of each other attribute that it wrote (or got, if its value is mutable). When the command
@@ -24,7 +24,7 @@ ABSENT = object()
 
 
 class Mode(Enum):
-    """What a user's machine runs now."""
+    """The kind of call that a user's machine is currently running."""
 
     NOTHING = 0
     COMMAND = 1
@@ -152,13 +152,13 @@ class TrackedDict(OwnDict):
         self.left: dict[Any, Any] = {}
 
     def touch(self, key: Any) -> None:
-        """Keep what puts back the value of `key`, which is about to change. Raises ReadOnly unless a command runs."""
+        """Save the undo record for `key`, which is about to change. Raises ReadOnly outside a command."""
         if self.journal.mode is not Mode.COMMAND:
             self.journal.require_command(self._name)
         self.keep(key)
 
     def keep(self, key: Any) -> None:
-        """Keep what puts back the value of `key`."""
+        """Save the undo record for `key`."""
         saved = self.saved
         if not saved:
             self.journal.remember_dict(self)
@@ -179,7 +179,7 @@ class TrackedDict(OwnDict):
         return changed
 
     def undo(self) -> None:
-        """Put back what the running command changed."""
+        """Undo the changes of the running command."""
         for key, saved in self.saved.items():
             if key in self.left or saved is ABSENT:
                 dict.pop(self, key, None)
@@ -203,7 +203,7 @@ class TrackedDict(OwnDict):
         return settled
 
     def _save(self, value: Any) -> Any:
-        """Return what `_unsave` makes the value of again. Here it is the value itself, since nothing can change it."""
+        """Return the undo record for `_unsave`. An immutable value is its own record."""
         return value
 
     def _unsave(self, saved: Any) -> Any:
@@ -363,7 +363,7 @@ class TrackedDictOfMutables(TrackedDict):
         return True
 
     def _hand_out(self, key: Any) -> None:
-        """Keep what puts back a value that a command or query gets now."""
+        """Save the undo record for a value that a command or query is about to access."""
         if self.journal.mode is not Mode.NOTHING:
             self.keep(key)
 
@@ -390,6 +390,6 @@ class TrackedDictOfMutables(TrackedDict):
         return dict.items(self)
 
     def _hand_out_all(self) -> None:
-        """Keep what puts back each value, since a command or query gets all of them now."""
+        """Save the undo record for every value, because a command or query is about to access all of them."""
         for key in self:
             self._hand_out(key)

@@ -1,4 +1,4 @@
-"""Users' own classes behind a log: commands that are undone if they raise, and snapshots by annotation."""
+"""The adapter that replicates a user's class, with rollback of failed commands and snapshots based on annotations."""
 
 import re
 import sys
@@ -78,7 +78,7 @@ _PIECE_DECODER = msgspec.msgpack.Decoder(_Piece)
 
 
 class _Value:
-    """How an attribute that is no plain dict is changed and stored: as a whole."""
+    """Change tracking and storage for an attribute other than a plain dict, which is handled as a whole."""
 
     __slots__ = ("_codec", "watched", "where")
 
@@ -131,7 +131,7 @@ class _Value:
 
 
 class _Table:
-    """How a dict attribute is changed and stored: key by key."""
+    """Change tracking and storage for a dict attribute, which is handled key by key."""
 
     __slots__ = ("_class", "_keys", "_pair", "_pairs", "_values", "watched", "where")
 

@@ -39,7 +39,7 @@ _PARTS: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(lis
 _NIL: Final = b"\xc0"
 
 IsSame: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
-"""Tells of the argument at some position whether what another program has read of it is what the caller meant."""
+"""A predicate: whether another program decodes the argument at a position to the value that the caller meant."""
 
 
 class Parameter(msgspec.Struct, frozen=True, array_like=True):
@@ -156,7 +156,7 @@ class Program:
 
 
 class MemberPrograms:
-    """What the members of one group can read. A leader asks this before it logs a command."""
+    """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
     __slots__ = (
         "_decode",
@@ -310,7 +310,7 @@ class MemberPrograms:
 
 
 def _anything(position: int, argument: msgspec.Raw, read: bytes) -> bool:
-    """Take any value that could be read for the one that was meant. An IsSame."""
+    """Accept any decodable value. Implements IsSame."""
     return True
 
 

@@ -21,7 +21,7 @@ _PLAIN = frozenset((bool, int, float, type(None)))
 
 
 class Shape(NamedTuple):
-    """What must be known of a type to store its values."""
+    """The properties of a type that determine how its values are stored."""
 
     mutable: bool = False  # whether values can be changed in place
     has_set: bool = False  # whether values hold sets, which are sorted so that equal ones have equal bytes

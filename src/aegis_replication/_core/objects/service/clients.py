@@ -1,4 +1,4 @@
-"""Answers the requests of clients about objects, and recognises updates that come again."""
+"""Handling of client requests for objects, with deduplication of retried updates."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Generator
@@ -70,7 +70,7 @@ _STATUSES: Final = {
 
 
 class _Session(msgspec.Struct):
-    """The updates of one client that may come again."""
+    """The deduplication state for one client's updates."""
 
     floor: int = 0
     refusals: dict[int, _Outcome | None] = {}  # by sequence; None: it was carried out
@@ -163,7 +163,7 @@ class Clients:
         return session
 
     def _update_once(self, update: Update) -> Generator[int, None, _Outcome]:
-        """Carry out an update unless its sequence has an outcome already, and return that outcome."""
+        """Apply an update unless it is a duplicate, and return the outcome recorded for its sequence number."""
         session = self._sessions.get(update.session)
         if session is None:
             return wire.SESSION_EXPIRED, f"node {self._home.node} was restarted, or has forgotten the session"

@@ -1,7 +1,8 @@
-"""How the changes of objects reach all nodes.
+"""Gossip and anti-entropy, which spread object changes to all nodes.
 
-A node pushes its own changes at once, and says every second which changes it has. A node that lacks some fetches them
-from one peer at a time: out of that peer's history, or else as a copy. Any message may be lost, doubled or late.
+A node pushes its own changes immediately and announces its version vector every second. A node that is missing changes
+fetches them from one peer at a time, either from that peer's history or as a state copy. Any message may be lost,
+duplicated or delayed.
 """
 
 from collections.abc import Callable, Iterator
@@ -135,7 +136,7 @@ class Gossip:
         self._log.send(connected, Seen(self._store.seen, self.question))
 
     def advance(self, connected: list[NodeId], now_ms: float, *, has_capacity: bool) -> None:
-        """Send what is due to the `connected` peers. Without room on the disk, nothing is fetched."""
+        """Send the messages that are due to the `connected` peers. If the disk is full, nothing is fetched."""
         new = [node for node in connected if node not in self.peers]
         self.peers.update({node: Peer(now_ms) for node in new})
         if self._own is not None:
@@ -184,7 +185,7 @@ class Gossip:
     # --- messages ---
 
     def on_message(self, source: NodeId, body: bytes, now_ms: float, *, has_capacity: bool) -> Work:
-        """Take a peer's message. Without room on the disk, changes are left for later."""
+        """Handle a peer's message. If the disk is full, changes are skipped and fetched later."""
         peer = self.peers.get(source) or self.peers.setdefault(source, Peer(now_ms))
         peer.heard_ms = now_ms
         try:
@@ -252,7 +253,7 @@ class Gossip:
         return Found(wanted.fetch, piece=peer.copy.piece, copy=peer.copy.number)
 
     def _on_found(self, source: NodeId, peer: Peer, found: Found) -> Work:
-        """Take the answer to a Wanted. The pieces of a copy are put aside until the last one has come."""
+        """Handle the reply to a Wanted. The pieces of a copy are buffered until the last one arrives."""
         fetch, piece = self._fetch, found.piece
         if fetch is not None and fetch.number != found.fetch:
             fetch = None

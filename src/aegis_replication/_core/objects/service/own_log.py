@@ -1,6 +1,6 @@
 """The node's own group in the shared log: changes and copies of objects, and snapshots of them.
 
-Objects change in memory first. So everything that tells of them, to a client or a peer, waits here for the flush.
+Objects change in memory first, so every reply or message that reveals a change waits here for the flush.
 """
 
 from collections import deque
@@ -146,7 +146,7 @@ class OwnLog:
         self._durable = max(self._durable, number)
 
     def release(self) -> Iterator[Effects]:
-        """Yield the replies, messages and snapshots that tell only of what is durable."""
+        """Yield the replies, messages and snapshots that depend only on durable changes."""
         while self._held and self._held[0][0] <= self._durable:
             _, size_bytes, effects = self._held.popleft()
             self._held_bytes -= size_bytes
@@ -205,7 +205,7 @@ class OwnLog:
             yield from self._store.merge_copy(objects, seen)
 
     def _replay(self, found: RecoveredGroup, saved: LogIndex) -> Work:
-        """Merge the entries behind `saved` into the store. Earlier ones only fill its history."""
+        """Merge the entries after `saved` into the store. Earlier entries only fill its history."""
         copy: list[Piece] = []
         for entry in found.entries:
             self._count(entry)

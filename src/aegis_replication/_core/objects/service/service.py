@@ -182,7 +182,7 @@ class ObjectService:
             self._warnings.append(RoleChanged(home.group, raft.term, raft.role, raft.leader, self.warning, True))
 
     def status(self) -> dict[str, Any]:
-        """Return what operators see of the node's objects."""
+        """Return the status of the node's objects for operators."""
         store = self.store
         return {
             "count": len(store.objects),

@@ -35,7 +35,7 @@ class _Transfer(msgspec.Struct):
 
 
 class Transfers:
-    """The exports and imports at one node. Each of their requests may come again."""
+    """The exports and imports on one node. Each of their requests may be retried."""
 
     __slots__ = ("_log", "_open", "_store")
 
