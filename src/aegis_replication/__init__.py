@@ -20,7 +20,7 @@ _HOMES = {
     "restore": "_server.local",
     "Sharding": "shard.catalog",
     "Tls": "transport.tls",
-    # what it takes and answers
+    # arguments and results
     "KeyValue": "state_machine.commands",
     "Page": "state_machine.commands",
     "Swap": "state_machine.commands",
@@ -30,23 +30,23 @@ _HOMES = {
     "WriteBatch": "_client.batch",
     "MachineProxy": "_client.machines",
     "ObjectHandle": "_client.objects.handle",
-    # what happens together, and on which nodes
+    # cluster management and transactions
     "Cluster": "cluster",
     "Transaction": "transaction",
     "TransactionCoordinator": "transaction",
     "TwoPhaseCommit": "transaction",
-    # a machine of your own
+    # custom state machines
     "StateMachine": "state_machine._user.api",
     "command": "state_machine._user.api",
     "query": "state_machine._user.api",
     # Raft itself
     "RaftConfig": "_core.consensus.config",
     "RaftNode": "raft",
-    # where keys live
+    # key placement
     "HashRing": "hash",
     "JumpHash": "hash",
     "RendezvousHash": "hash",
-    # data that merges without asking, and what came before what
+    # CRDTs and logical clocks
     "GCounter": "crdt",
     "LWWRegister": "crdt",
     "ORSet": "crdt",
@@ -54,7 +54,7 @@ _HOMES = {
     # a node from a configuration
     "NodeConfig": "config",
     "load_config": "config",
-    # what can go wrong
+    # errors
     "AegisError": "errors",
     "InvalidArgument": "errors",
     "ConfigError": "errors",

@@ -51,7 +51,7 @@ def _rebuild(kind: type[AegisError], args: tuple[Any, ...], facts: dict[str, Any
     return error
 
 
-# --- the caller's mistake -------------------------------------------------------------------------------------------
+# --- invalid calls
 
 
 class InvalidArgument(AegisError, ValueError):
@@ -105,7 +105,7 @@ class NotAnInteger(AegisError):
     """The incremented value isn't a decimal integer, or the sum overflows 64 bits. Nothing was changed."""
 
 
-# --- the same call may be made again --------------------------------------------------------------------------------
+# --- retryable errors
 
 
 class Retryable(AegisError):
@@ -186,7 +186,7 @@ class Settled(NamedTuple):
     """The resolved outcome of a write that raised OutcomeUnknown. It is truthy if the write was applied."""
 
     is_applied: bool  # False: it has changed nothing, and never will
-    result: Any = None  # what its call would have returned, also of a failed comparison; None if it wasn't carried out
+    result: Any = None  # the call's result, even for a failed comparison; None if it was never executed
 
     def __bool__(self) -> bool:
         return self.is_applied
@@ -198,7 +198,7 @@ class OutcomeUnknown(AegisError):
     def __init__(self, what: str, why: str, settler: Callable[[float | None], Any] | None = None) -> None:
         super().__init__(f"the outcome of {what} is unknown ({why}): read the state before you send it again")
         self.what, self.why = what, why
-        self.settler = settler  # does the work of `settle`; None: nobody can find out
+        self.settler = settler  # implements `settle`; None if the outcome can't be determined
 
     def settle(self, *, timeout: float | None = None) -> Any:
         """Determine the final outcome of a key-value write, batch or transaction, and return it as a Settled.

@@ -43,7 +43,7 @@ class MembersChanged(NodeEvent, frozen=True, gc=False):
     index: LogIndex  # of the log entry that holds it
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...]
-    leaving: tuple[NodeId, ...]  # voters only until the change that goes on is over
+    leaving: tuple[NodeId, ...]  # voters that the pending change removes
 
 
 class SnapshotMade(NodeEvent, frozen=True, gc=False):

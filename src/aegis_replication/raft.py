@@ -126,7 +126,7 @@ class RaftNode:
         """Refuse all calls in a forked child: the node belongs to its parent."""
         self._connection, self._parent = None, os.getppid()
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def start(self) -> None:
         """Recover from storage and start the node. After a StorageError or ConfigError, nothing is left running."""
@@ -154,7 +154,7 @@ class RaftNode:
         await self.stop()
         raise_failure(failure, error)
 
-    # --- what it knows ---
+    # --- state ---
 
     @property
     def id(self) -> NodeId:
@@ -199,7 +199,7 @@ class RaftNode:
         raise self._why_not_running()
 
     def _why_not_running(self) -> AegisError:
-        """Return the error of calls to a node that doesn't run here."""
+        """Return the error for a call to a node that isn't running in this process."""
         if self._parent:
             return belongs_to_parent(self._parent)
         return self._member.failure or Unavailable(f"node {self.id} isn't running: await start() first")
@@ -212,7 +212,7 @@ class RaftNode:
         """
         return self.node.events(buffer=buffer)
 
-    # --- what it does ---
+    # --- commands and queries ---
 
     async def propose(self, command: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
         """Replicate a command, and return its result once a majority has it on disk and this node has applied it.
@@ -248,7 +248,7 @@ class RaftNode:
             return compat.CommandResult.of(command, error)
 
     async def _call(self, kind: int, body: bytes, what: str, seconds: float) -> bytes:
-        """Send this node one request, and return the body of its OK reply. Errors call the request `what`."""
+        """Send this node one request, and return the body of its OK reply. `what` names it in errors."""
         connection = self._connection
         if connection is None or not self._member.is_running:
             raise self._why_not_running()
@@ -281,7 +281,7 @@ class RaftNode:
                 future.set_result((status, body))
 
     def _on_lost(self, reason: str) -> None:
-        """End all calls that wait, as the node has stopped: their outcome is unknown."""
+        """Fail all pending calls with an unknown outcome, because the node has stopped."""
         self._connection = None
         stopped = msgspec.msgpack.encode(str(self._member.failure or reason))
         for future in self._waiting.values():

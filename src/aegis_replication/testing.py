@@ -1,6 +1,6 @@
 """pytest fixtures with a cluster of real nodes in memory: `aegis_cluster` and `aegis_cluster_sync`.
 
-pytest loads this module by itself once the package is installed.
+pytest loads this module automatically once the package is installed.
 
     async def test_with_three_nodes(aegis_cluster):
         assert await aegis_cluster.client().put("k", "v") == 1
@@ -66,7 +66,7 @@ else:
 
     @pytest.fixture(name="aegis_cluster")
     def missing_cluster() -> None:
-        """Tell that pytest-asyncio is missing."""
+        """Fail with a message that pytest-asyncio is missing."""
         raise pytest.UsageError(
             "aegis_cluster needs pytest-asyncio: python -m pip install pytest-asyncio, or use aegis_cluster_sync"
         )

@@ -294,7 +294,7 @@ class Client(UsersClient, BackupClient):
     async def _get_named(
         self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
     ) -> Found:
-        """Return what the keys `names` hold, for a transaction. Errors call the read `name`."""
+        """Return what the keys `names` hold, for a transaction. `name` is used in errors."""
         seconds = await self._route(name, timeout)
         return await (self._shards or self._home).get_many(names, reading, seconds, name)
 
@@ -457,7 +457,7 @@ class Client(UsersClient, BackupClient):
         )
         return total
 
-    # --- several at once ---
+    # --- batches and transactions ---
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.
@@ -530,7 +530,7 @@ class Client(UsersClient, BackupClient):
             except Exception as error:
                 tx = await tx.next_attempt(error)
 
-    # --- a machine of your own ---
+    # --- custom state machines ---
 
     def machine(self, cls: type[StateMachine]) -> MachineProxy:
         """Return an object with the commands and queries of `cls`, the StateMachine class that the nodes replicate.
@@ -659,7 +659,7 @@ class Client(UsersClient, BackupClient):
 
     @cached_property
     def _object_calls(self) -> "ObjectCalls":
-        """The calls of this client about objects."""
+        """The sender of this client's CRDT requests."""
         from aegis_replication._client.objects.calls import ObjectCalls
 
         return ObjectCalls(self._exchange, self)
@@ -788,7 +788,7 @@ class Client(UsersClient, BackupClient):
     ) -> None:
         await self.close()
 
-    # --- how it is done ---
+    # --- internals ---
 
     def _refuse(self, refusal: Refusal | None) -> None:
         """Fail all pending and future calls with the error from `refusal`. None accepts calls again."""

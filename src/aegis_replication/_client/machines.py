@@ -11,7 +11,7 @@ Ask = Callable[..., Awaitable[Any]]
 
 
 def marked(function: Any, *, kind: str) -> Method:
-    """Return what is known of the method `function`, such as `Inventory.reserve`.
+    """Return the metadata of the method `function`, such as `Inventory.reserve`.
 
     Raises InvalidArgument unless it is marked as `kind`, "command" or "query".
     """

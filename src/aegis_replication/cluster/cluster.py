@@ -43,7 +43,7 @@ class Cluster(ClusterShards):
         self.client = db
         self.config = config or ClusterConfig()
 
-    # --- looking ---
+    # --- inspection ---
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return every member, by name. Without a leader, return those that the answering nodes know of."""
@@ -103,7 +103,7 @@ class Cluster(ClusterShards):
             nodes, newer = await asyncio.gather(self._nodes(), self._overview())
             found = {node.id: node for node in _with_states(nodes, newer or overview)}
             if not found:
-                continue  # nobody answers: that says nothing of who the members are
+                continue  # no node is reachable, so the membership is unknown
             for name in sorted(known.keys() | found.keys()):
                 before, after = known.get(name), found.get(name)
                 if _watched_fields(before) != _watched_fields(after):
@@ -161,7 +161,7 @@ class Cluster(ClusterShards):
             version=(report or {}).get("version", ""),
         )
 
-    # --- changing ---
+    # --- membership changes ---
 
     async def add(
         self, node: NodeId, address: str, *, voter: bool = True, wait: bool = True, timeout: float | None = None
@@ -233,7 +233,7 @@ def _with_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) ->
 
 
 def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
-    """Return a member as it describes itself, while nobody leads."""
+    """Build a NodeInfo from the member's own report, for use while there is no leader."""
     group = home_of(report or {})
     lacks = [*_problems(report), "a leader: no majority of the voters is connected"]
     return NodeInfo(

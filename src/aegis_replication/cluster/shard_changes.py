@@ -20,7 +20,7 @@ class ShardChange(msgspec.Struct, frozen=True):
 
 
 def shard_changes(before: ShardOverview, after: ShardOverview) -> Iterator[ShardChange]:
-    """Yield the changes from `before` to `after`. A move that began and ended between them is only told as "moved"."""
+    """Yield the changes from `before` to `after`. A move completed entirely in between yields only "moved"."""
     old_rows = {row.id: row for row in before.shards}
     old_moves, moves = ({move.shard: move for move in each.moving} for each in (before, after))
     for row in after.shards:

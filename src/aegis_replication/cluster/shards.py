@@ -40,10 +40,10 @@ class ClusterShards:
 
     Methods that cause moves return the overview when the moves are complete, and take these options:
 
-    * `dry_run=True`: change nothing. `moving` and `planned` of the overview say what would be done, and why.
+    * `dry_run=True`: change nothing. The overview's `moving` and `planned` show what would be done, and why.
     * `wait=False`: return as soon as the request is accepted.
     * `on_progress`: called with each overview while the call waits.
-    * `timeout`: seconds for all of it, an hour unless given. After DeadlineExceeded the moves go on by themselves.
+    * `timeout`: seconds for the whole call, one hour by default. The moves continue after DeadlineExceeded.
     """
 
     __slots__ = ("client",)
@@ -171,8 +171,8 @@ class ClusterShards:
         """Change the cluster's shard policy, shown as `sharding` in the overview. None keeps a setting.
 
         * `auto_rebalance`: whether replicas and leaders move for balance. Repair doesn't depend on it.
-        * `replace_after`: seconds that a node may be silent before its replicas are made anew elsewhere.
-        * `split_bytes`: the size of keys and values above which a shard splits by itself; 0: never.
+        * `replace_after`: seconds that a node may be unresponsive before its replicas are recreated elsewhere.
+        * `split_bytes`: the size of keys and values above which a shard splits automatically; 0 disables this.
         """
         if auto_rebalance is not None and type(auto_rebalance) is not bool:
             raise InvalidArgument(f"auto_rebalance = {auto_rebalance!r}: give True or False")
@@ -185,7 +185,7 @@ class ClusterShards:
         size_bytes = None if split_bytes is None else whole("split_bytes", split_bytes)
         return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms, size_bytes), timeout=timeout)
 
-    # --- how it is done ---
+    # --- internals ---
 
     async def _drain_shards(
         self, node: NodeId, wait: bool, on_progress: OnOverview | None, timeout: float | None
@@ -234,7 +234,7 @@ def generation_of(overview: ShardOverview, shard: GroupId) -> int:
 
 
 def _is_at_rest(overview: ShardOverview) -> bool:
-    """Whether no moves are to be expected. While a node is silent and not lost yet, they are only put off."""
+    """Whether no moves are expected. An unresponsive node that isn't marked lost yet only postpones them."""
     return overview.is_at_rest and all(row.is_answering or row.state == "lost" for row in overview.nodes)
 
 

@@ -14,9 +14,9 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The limits and intervals of a Cluster. They change nothing on its nodes."""
 
     max_nodes: int = 100  # `add` refuses more
-    heartbeat_interval: float = 1.0  # seconds between two looks of `changes`
+    heartbeat_interval: float = 1.0  # polling interval of `changes`, in seconds
     failure_timeout: float = 5.0  # seconds of silence after which a node counts as down
-    request_timeout: float = 1.0  # seconds in which a node has to say how it is
+    request_timeout: float = 1.0  # timeout of a status request, in seconds
 
     def __post_init__(self) -> None:
         for name in ("heartbeat_interval", "failure_timeout", "request_timeout"):
@@ -32,7 +32,7 @@ class NodeStatus(StrEnum):
 
     STARTING = "starting"  # it catches up with the log
     HEALTHY = "healthy"
-    SUSPECT = "suspect"  # it answers and lacks something, or has been silent for a moment
+    SUSPECT = "suspect"  # reports a problem, or was briefly unresponsive
     DOWN = "down"  # silent for longer than the failure timeout
     LEAVING = "leaving"  # a member until the change that removes it is over
 
@@ -41,7 +41,7 @@ class ClusterState(StrEnum):
     """The overall health of a cluster."""
 
     HEALTHY = "healthy"
-    DEGRADED = "degraded"  # it takes writes, and a node lacks something or a shard a copy
+    DEGRADED = "degraded"  # accepts writes, but a node has a problem or a shard is under-replicated
     NO_QUORUM = "no_quorum"  # the cluster, its catalog or a shard has no leader: no writes or current reads there
 
 
@@ -49,8 +49,8 @@ class NodeHealth(msgspec.Struct, frozen=True):
     """A node's problems and replication lag."""
 
     lacks: tuple[str, ...] = ()  # one sentence for each thing that is wrong, with what to do
-    lag_entries: int = 0  # of the log that it doesn't hold yet
-    silent_seconds: float | None = None  # since the leader heard it; None: not by this leader
+    lag_entries: int = 0  # log entries that the node is missing
+    silent_seconds: float | None = None  # since the last contact with the current leader; None: never
 
     @property
     def is_healthy(self) -> bool:
@@ -80,7 +80,7 @@ class ClusterStats(msgspec.Struct, frozen=True):
     nodes: int
     voters: int
     healthy_nodes: int
-    quorum: int  # so many voters must have a write
+    quorum: int  # the number of voters needed to commit a write
     under_replicated: int = 0  # shards with too few copies
 
     @property

@@ -55,7 +55,7 @@ def load_config(
     return resolve_paths(_merged(sources))
 
 
-# --- where values come from -----------------------------------------------------------------------------------------
+# --- sources
 
 
 class _Given(NamedTuple):
@@ -162,7 +162,7 @@ def _place(origin: str) -> str:
     return "" if kind in (DEFAULT, "flag") else f"{name}: "
 
 
-# --- whether they are any good --------------------------------------------------------------------------------------
+# --- validation
 
 
 def _checked(given: Mapping[str, _Given]) -> NodeConfig:

@@ -216,7 +216,7 @@ def unit_of(meta: Meta) -> str:
     return unit
 
 
-# --- the whole ------------------------------------------------------------------------------------------------------
+# --- the complete configuration
 
 
 class Row(NamedTuple):

@@ -52,7 +52,7 @@ class WriteBatch:
     def require(
         self, key: bytes | str, *, expect: bytes | str | None = None, expect_version: int | None = None
     ) -> Self:
-        """Carry out the batch only if `key` holds `expect`, or has the version `expect_version`.
+        """Apply the batch only if `key` holds `expect`, or has the version `expect_version`.
 
         `expect_version=0` means that the key must be absent. If both are given, both must hold; if neither is, it
         raises InvalidArgument.
@@ -73,7 +73,7 @@ class WriteBatch:
     def increment(self, key: bytes | str, by: int = 1) -> Self:
         """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
 
-        If the key holds anything else, `commit` raises NotAnInteger, and nothing of the batch is done.
+        If the key holds anything else, `commit` raises NotAnInteger and writes nothing.
         """
         self._inner.increment(key, by)
         return self

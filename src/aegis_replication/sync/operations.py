@@ -66,13 +66,13 @@ class MembersClient:
 
             db.add_node("n4", "10.0.0.4:7481")  # where the other nodes connect to it
 
-        The node first copies the log as a learner, and becomes a voter by itself when it has caught up. Start it before
+        The node first copies the log as a learner, and becomes a voter automatically when it has caught up. Start it before
         or after this call, without `--peers`: with `--join`, or by `open(joins=True)`.
 
-        * `voter=False`: it stays a learner, which gets all data and has no vote.
-        * `wait=False`: return as soon as it is a learner; the rest happens by itself.
-        * `incarnation`: the number of its data directory, if known. A node with another directory is refused then.
-        * `on_progress`: called with the members now and then while the call waits.
+        * `voter=False`: the node stays a learner, which replicates all data but doesn't vote.
+        * `wait=False`: return as soon as the node is a learner; promotion follows automatically.
+        * `incarnation`: the id of the node's data directory, if known. A node with another directory is rejected.
+        * `on_progress`: called periodically with the members while the call waits.
 
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """

@@ -37,7 +37,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.transport.addresses import parse_address
 
-PAUSE_SECONDS: Final = 0.1  # between two questions whether a change is over, or may begin
+PAUSE_SECONDS: Final = 0.1  # polling interval while a change is pending
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
@@ -88,13 +88,13 @@ class MembersClient:
 
             await db.add_node("n4", "10.0.0.4:7481")  # where the other nodes connect to it
 
-        The node first copies the log as a learner, and becomes a voter by itself when it has caught up. Start it before
+        The node first copies the log as a learner, and becomes a voter automatically when it has caught up. Start it before
         or after this call, without `--peers`: with `--join`, or by `open(joins=True)`.
 
-        * `voter=False`: it stays a learner, which gets all data and has no vote.
-        * `wait=False`: return as soon as it is a learner; the rest happens by itself.
-        * `incarnation`: the number of its data directory, if known. A node with another directory is refused then.
-        * `on_progress`: called with the members now and then while the call waits.
+        * `voter=False`: the node stays a learner, which replicates all data but doesn't vote.
+        * `wait=False`: return as soon as the node is a learner; promotion follows automatically.
+        * `incarnation`: the id of the node's data directory, if known. A node with another directory is rejected.
+        * `on_progress`: called periodically with the members while the call waits.
 
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
@@ -181,7 +181,7 @@ class MembersClient:
             raise InvalidArgument(f"on = {on!r}: give True or False")
         return decode_members(await self._administer(SetLease(on), self._deadline(timeout)))
 
-    # --- how it is done ---
+    # --- internals ---
 
     def _deadline(self, timeout: float | None) -> float:
         """Return the deadline, in event loop time, of a call that starts now."""
@@ -201,7 +201,7 @@ class MembersClient:
         return await self._request(wire.ADMIN, request, encode_admin(request), deadline)
 
     async def _request(self, kind: int, request: object, body: bytes, deadline: float) -> bytes:
-        """Send the leader a request and return the body of its answer. While another change goes on, send it again."""
+        """Send the leader a request and return the reply body. Retries while another change is pending."""
         loop = asyncio.get_running_loop()
         while True:
             call = self._router.new_call(kind, request, body, seconds_until(deadline))

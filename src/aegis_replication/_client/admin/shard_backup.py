@@ -131,7 +131,7 @@ class ShardBackup:
             await in_thread(self._file.end_part)
 
     async def _read_piece(self, address: str, part: Part, offset: int) -> bytes:
-        """Return the piece of a part that begins at `offset`; b"" behind the last one."""
+        """Return the piece of a part that begins at `offset`; b"" after the last piece."""
         piece = bytearray()
         while len(piece) <= PIECE_BYTES_MAX:
             if self._loop.time() >= self._remind_at:

@@ -1,4 +1,4 @@
-"""Sends a client's requests about objects to one node, and to another one when that can't serve them."""
+"""Send a client's CRDT requests to one node, with failover to the others."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -36,7 +36,7 @@ from aegis_replication.errors import (
 ANSWER_SECONDS: Final = 3.0  # within which a node has to answer before other calls go elsewhere
 RECONNECT_TRIES: Final = 8  # to reach the node again that owes the answer to an update
 _REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
-_PAUSE_SECONDS: Final = 0.02  # after the first failure; so much longer after each, up to 8 times as long
+_PAUSE_SECONDS: Final = 0.02  # linear backoff step; the delay is capped at 8 steps
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
 _REMEMBERED: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # refusals that hold for all copies of an update
@@ -44,18 +44,18 @@ _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
 class _Lane:
-    """A client's updates at one node."""
+    """The session state for a client's updates at one node."""
 
     __slots__ = ("answered", "entrance", "session")
 
     def __init__(self) -> None:
         self.session = Session(b"")
-        self.entrance = asyncio.Lock()  # held by the update that opens the session, or waits for room in it
+        self.entrance = asyncio.Lock()  # held by the update that opens the session or waits for capacity
         self.answered = asyncio.Event()
 
 
 class ObjectCalls:
-    """The calls of one client about objects. Each goes to `node`, or without one to the node that served the last."""
+    """The CRDT calls of one client. Each goes to `node`, by default the node that served the previous call."""
 
     def __init__(self, exchange: Exchange, client: object = None) -> None:
         self._client = client  # handles keep their client alive, since it is closed when it is collected
@@ -72,29 +72,29 @@ class ObjectCalls:
         self._count = 0  # of calls that haven't ended
 
     def ask_seconds(self, address: str) -> float:
-        """Return the time within which the node at `address` has to answer a simple question."""
+        """Return the timeout for a lightweight request to `address`."""
         return self._exchange.ask_seconds(address)
 
     @property
     def address(self) -> str:
-        """The address of the node that serves the calls which name none."""
+        """The address of the node that serves calls without an explicit `node`."""
         return self._address or self._exchange.endpoints[0]
 
     def known(self, name: str, kind: str) -> Versions:
-        """Return the changes of an object that this client has seen or made."""
+        """Return the version vector of the updates to an object that this client has read or made."""
         return dict(self._known.get((name, kind), ()))
 
     def note(self, name: str, kind: str, answer: Answer) -> None:
-        """Remember the changes that an answer has shown."""
+        """Merge the version vector of `answer` into the client's vector for the object."""
         if answer.marks:
             advance(self._known.setdefault((name, kind), {}), answer.marks)
 
     async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
-        """Return the answer to a request that may be repeated anywhere."""
+        """Send an idempotent request, retrying on other nodes if allowed, and return the answer."""
         attempt_seconds = ANSWER_SECONDS
 
         async def attempt(link: Link) -> Answer:
-            """Ask once. After a timeout the next attempt waits longer: the work may take long on every node."""
+            """Send the request once. After a timeout, double the next one, because the work may be slow everywhere."""
             nonlocal attempt_seconds
             try:
                 return await self._ask(what, request, deadline, link, attempt_seconds)
@@ -105,7 +105,7 @@ class ObjectCalls:
         return await self._at_some_node(what, node, deadline, attempt)
 
     async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
-        """Have the update `make(session, sequence, floor)` carried out once. Raises OutcomeUnknown if its node dies."""
+        """Apply `make(session, sequence, floor)` at most once. Raises OutcomeUnknown if its node fails."""
         return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
 
     async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
@@ -248,7 +248,7 @@ class ObjectCalls:
             ignore_error(call.future)
 
     async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
-        """Give an update its place in the session with a node, and send it there."""
+        """Assign an update a sequence number in the node's session, and send it."""
         lane = self._lanes.get(link.node) or self._lanes.setdefault(link.node, _Lane())
         if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_capacity):
             try:
@@ -265,7 +265,7 @@ class ObjectCalls:
             lane.answered.set()
 
     async def _wait_for_session(self, what: str, name: str, lane: _Lane, deadline: float, link: Link) -> None:
-        """Return when the lane's session is open and has room. Raises Unavailable if the connection ends before."""
+        """Wait until the lane's session is open and has capacity. Raises Unavailable if the connection is lost."""
         while self._exchange.links.has(link):
             if not lane.session.is_open:
                 lane.session = Session((await self._ask(what, Open(name), deadline, link)).result)
@@ -278,7 +278,7 @@ class ObjectCalls:
         raise Unavailable(f"the connection to {link.address} has ended")
 
     async def _deliver(self, what: str, update: Update, session: Session, deadline: float, link: Link) -> Answer:
-        """Send an update until its node tells the outcome. No other node is asked: it would count there, too."""
+        """Resend an update until its node reports the outcome. Another node could not deduplicate it."""
         why = ""
         for failures in range(RECONNECT_TRIES + 1):
             try:

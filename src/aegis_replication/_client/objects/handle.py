@@ -120,7 +120,7 @@ class ObjectHandle:
         return f"<{self._kind} {self.name!r}{''.join(f'[{key!r}]' for key, _ in self._path)}>"
 
     def _begin(self, method: str, consistency: str | None, timeout: float | None) -> tuple[Level, float, str]:
-        """Return the level of a call, its deadline, and what errors call it."""
+        """Return a call's consistency level, deadline, and description for errors."""
         level = self._level if consistency is None else level_of(consistency)
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         return level, asyncio.get_running_loop().time() + seconds, f"{method} of object {self.name[:60]!r}"

@@ -1,4 +1,4 @@
-"""A client's calls about all objects at once: export, import, and the hand-over before a node is removed."""
+"""Bulk CRDT operations: export, import, and the handoff before a node is removed."""
 
 import asyncio
 import secrets

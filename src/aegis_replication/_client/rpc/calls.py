@@ -1,4 +1,4 @@
-"""A call while it waits for its answer, and the error that a refusal, or no answer at all, becomes."""
+"""Pending calls, and the mapping from refusals and timeouts to errors."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -34,45 +34,48 @@ from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange,
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]
-"""Makes the error that every call raises while a client can't be used. Each call gets one of its own."""
+"""A factory for the error that calls raise while a client is unusable. Each call gets a new instance."""
 
 LIST_USERS: Final = "list users"  # the only ACCESS call that changes nothing
 
 OPEN_SESSION: Final = "open session"
-"""What the call asks that opens a session. It is never sent again once it may have arrived: a copy that came late would
-revive the session after the cluster has forgotten it, and its sequences could be used a second time."""
+"""The marker of the call that opens a session.
+
+That call is never resent once it may have arrived: a late duplicate would revive an expired session, and its sequence
+numbers could be used twice.
+"""
 
 
 class Sender(Protocol):
-    """Decides to which node its calls go, and sends them again if need be: the router of one group."""
+    """Routes calls to nodes and retries them. The router of each group implements this protocol."""
 
     leader_timeout: LeaderTimeout  # measures how long its calls wait for answers
 
     @property
     def last_error(self) -> str:
-        """What went wrong last, for the error of a call that gets no answer."""
+        """The most recent failure, for the message of a call that times out."""
 
     def on_answered(self, now: float) -> None:
-        """Calls are being answered, by a node that leads."""
+        """Record that the leader is replying to calls."""
 
     def on_capacity(self) -> None:
-        """A call was carried out that had been refused before for want of room."""
+        """Record the success of a call that backpressure had rejected."""
 
     def on_refused(self, call: "Call", link: Link, status: int, body: bytes) -> None:
-        """The node behind `link` refused `call`, which had no effect or may be sent again all the same."""
+        """Handle a refusal of `call`, which either had no effect or is safe to retry."""
 
     def on_lost(self, link: Link, reason: str) -> None:
-        """The connection `link` has ended."""
+        """Handle the loss of the connection `link`."""
 
     def stop(self) -> None:
-        """Send nothing again: all calls are about to end."""
+        """Stop retrying, because all calls are about to fail."""
 
     def close(self) -> None:
         """Cancel all timers."""
 
 
 class Call:
-    """One request until its answer. One future, no task, no timer of its own."""
+    """A pending request. It has one future, and no task or timer of its own."""
 
     __slots__ = (
         "asked",
@@ -104,27 +107,27 @@ class Call:
         future: "asyncio.Future[bytes]",
     ) -> None:
         self.number = number  # names the request in its reply
-        self.sender = sender  # None: a question to one node, which is never sent again
+        self.sender = sender  # None: a request to one node, which is never retried
         self.kind = kind
         self.asked = asked  # the command or query as a value: for its encoding and for messages
-        self.name = ""  # what messages call it; "": as `asked` describes itself
+        self.name = ""  # overrides the description of `asked` in messages
         self.body = body
         self.begun_at = begun_at
         self.deadline = deadline
         self.future = future
-        self.session: Session | None = None  # None: not a write, or one without a place in a session yet
+        self.session: Session | None = None  # None: not a write, or no sequence number assigned yet
         self.sequence = 0  # the write's number in its session
-        # The connection by which the call was sent and its answer will come; None: it is not on its way.
+        # The connection on which the call is in flight, if any.
         self.link: Link | None = None
         # Whether an earlier attempt may have been applied, or may still be.
         self.is_unsure = False
-        # The last refusal if it was for want of room: a full disk, or too many calls that wait already.
+        # The error of the last refusal, if that was DISK_FULL or OVERLOADED.
         self.backpressure: AegisError | None = None
         # Of a write: called just before it ends with an unknown outcome, while it still has its sequence.
         self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
 
     def encode_again(self) -> None:
-        """Put the session's present floor into the body of a write, before it is sent once more."""
+        """Re-encode a write with the session's current floor before it is resent."""
         if self.session is not None:
             self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.asked)
 
@@ -144,7 +147,7 @@ class Call:
 
 
 class Declined(Unavailable):
-    """A node refused a question that was meant for it alone. `status` and `body` are those of its reply."""
+    """A node refused a request that was addressed only to it. `status` and `body` come from its reply."""
 
     def __init__(self, link: Link, status: int, body: bytes) -> None:
         super().__init__(f"{link.address}: {reply_text(body)}")
@@ -244,9 +247,9 @@ def final_error(status: int, body: bytes) -> AegisError | None:
 
 
 def backpressure_error(status: int, body: bytes) -> AegisError | None:
-    """Return the error for a refusal for want of room; None for any other refusal.
+    """Return the error for an OVERLOADED or DISK_FULL reply; None for any other status.
 
-    The call is sent again, and raises this error only if it times out before there is room.
+    The call is retried, and raises this error only if the condition lasts until its timeout.
     """
     make = _BACKPRESSURE_ERRORS.get(status)
     return make(reply_text(body)) if make is not None else None
@@ -269,7 +272,7 @@ UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire
 
 
 def refused(call: Call, error: AegisError) -> AegisError:
-    """Return the error that ends a refused call: `error`, or OutcomeUnknown if an earlier attempt may count."""
+    """Return the error for a refused call: `error`, or OutcomeUnknown if an earlier attempt may be applied."""
     if call.is_changing and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, str(error))
     return error

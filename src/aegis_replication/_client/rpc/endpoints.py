@@ -1,4 +1,4 @@
-"""Read addresses of nodes, such as "aegis://n1:7480,n2:7480"."""
+"""Parse node addresses such as "aegis://n1:7480,n2:7480"."""
 
 from typing import Final
 

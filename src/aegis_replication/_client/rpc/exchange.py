@@ -1,7 +1,7 @@
-"""The calls of one client on their way: connections to nodes, request numbers, answers and deadlines.
+"""A client's in-flight calls: connections, request numbers, replies and deadlines.
 
-An `Exchange` knows neither groups nor leaders. It sends a call to the node that it is told, and tells the call's
-`Sender` when the node refused it or was lost.
+An `Exchange` knows nothing of groups or leaders. It sends a call over the given link, and notifies the call's `Sender`
+of a refusal or a lost connection.
 """
 
 import asyncio
@@ -42,14 +42,14 @@ from aegis_replication.errors import (
 T = TypeVar("T")
 
 CALLS_MAX: Final = 100_000
-"""So many calls may wait in one client; the next is refused with Overloaded."""
+"""The maximum number of pending calls per client. Further calls raise Overloaded."""
 
-ASK_SECONDS: Final = 1.0  # within which a node has to answer a question for its status, plus time for the distance
-CHECK_SECONDS: Final = 0.5  # between two looks for silent nodes, while calls wait
-SILENT_SECONDS: Final = 1.0  # after which a node that owes an answer is asked for a sign of life ...
-LOST_SECONDS: Final = 2.0  # ... and after so many more its connection is given up
+ASK_SECONDS: Final = 1.0  # timeout of a status request, excluding network latency
+CHECK_SECONDS: Final = 0.5  # interval of liveness checks while calls are pending
+SILENT_SECONDS: Final = 1.0  # silence with a reply outstanding, after which a keepalive is sent
+LOST_SECONDS: Final = 2.0  # keepalive timeout, after which the connection is dropped
 
-_KEEPALIVE: Final = 0  # the request number of a question whose answer only shows that the node is alive
+_KEEPALIVE: Final = 0  # the request number of keepalives
 
 
 class Exchange:
@@ -64,7 +64,7 @@ class Exchange:
         self.senders: list[Sender] = []  # told when a connection is lost
         self.calls: dict[int, Call] = {}  # all that have not ended, by number, the oldest first
         self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
-        self.consistency_level = ""  # of calls that name none, as the nodes are configured; "" until one has said it
+        self.consistency_level = ""  # the cluster's default level; "" until a node reports it
         self.session_prefix = b""  # with which the sessions of this client's user begin, once a node has said it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
@@ -110,8 +110,8 @@ class Exchange:
     ) -> Call:
         """Return a call that ends within `timeout` seconds, whether it is sent or not.
 
-        Raises Unavailable when the client is closed, and Overloaded when too many calls wait. Calls that the client
-        makes by itself (`is_internal`) are not counted: without them the others could not go on.
+        Raises Unavailable if the client is closed, and Overloaded if too many calls are pending. Internal calls are
+        exempt from that limit, because the other calls depend on them.
         """
         running = self.check_usable()
         if len(self.calls) >= CALLS_MAX and not is_internal:
@@ -125,9 +125,9 @@ class Exchange:
         return call
 
     def send(self, call: Call, link: Link, group: GroupId, generation: bytes = b"") -> None:
-        """Send a call to the node behind `link`; end it instead if its caller has given up.
+        """Send a call over `link`, or discard it if its caller has stopped waiting.
 
-        `generation` is that of a shard, which stands before the body of its commands and queries.
+        `generation` is the encoded shard generation, which is prefixed to commands and queries.
         """
         if call.future.done():
             self.end(call)
@@ -165,7 +165,7 @@ class Exchange:
             call.future.set_exception(error)
 
     def call_after_ended(self, function: Callable[[], None]) -> None:
-        """Call `function` once, as soon as further calls have ended and so made room for others."""
+        """Call `function` once, after the next calls have completed and freed capacity."""
         self._after_ended[function] = None
 
     def _on_calls_ended(self) -> None:
@@ -177,7 +177,7 @@ class Exchange:
     # --- calls on one connection ---
 
     def oldest_call(self, link: Link, sender: Sender) -> Call | None:
-        """Return the oldest call of `sender` whose answer the node behind `link` owes."""
+        """Return the oldest call of `sender` that is in flight on `link`."""
         return next((call for call in self.calls.values() if call.link is link and call.sender is sender), None)
 
     def has_calls(self, sender: Sender) -> bool:
@@ -185,9 +185,9 @@ class Exchange:
         return any(call.sender is sender for call in self.calls.values())
 
     def recall(self, link: Link, sender: Sender) -> list[Call]:
-        """Take back the calls of `sender` that are on their way by `link`, to send them by another; return them.
+        """Detach and return the calls of `sender` that are in flight on `link`, so that they can be resent.
 
-        They may have arrived all the same.
+        The node may already have received them.
         """
         recalled = [call for call in self.calls.values() if call.link is link and call.sender is sender]
         for call in recalled:
@@ -232,7 +232,7 @@ class Exchange:
             self._on_calls_ended()
 
     def _on_refusal(self, call: Call, link: Link, status: int, body: bytes) -> None:
-        """End a call if sending it again is of no use; else leave it to its sender."""
+        """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
         error = final_error(status, body)
         call.link = None
         if error is not None:
@@ -243,7 +243,7 @@ class Exchange:
             self.fail(call, Declined(link, status, body))
 
     def _on_lost(self, link: Link, reason: str) -> None:
-        """Forget a connection that has ended. Calls that were on their way by it may have arrived."""
+        """Handle a lost connection. Its in-flight calls may have reached the node."""
         self.links.forget(link)
         for call in [*self.calls.values()]:
             if call.link is link and call.sender is None:
@@ -251,10 +251,10 @@ class Exchange:
         for sender in self.senders:
             sender.on_lost(link, reason)
 
-    # --- what nodes say of themselves ---
+    # --- node status ---
 
     def ask_seconds(self, address: str) -> float:
-        """Return the time within which the node at `address` has to answer a simple question."""
+        """Return the timeout for a lightweight request to `address`."""
         return ASK_SECONDS + self.links.travel_seconds(address)
 
     async def ask_node(
@@ -300,7 +300,7 @@ class Exchange:
         return link, report
 
     async def learn_consistency_level(self, timeout: float) -> str:
-        """Return the level of calls that name none, as the first node says that answers; "quorum" if none does."""
+        """Return the default consistency level from the first node that replies; "quorum" if none does."""
         await self._until_one_succeeds(lambda at: self.ask_status(at, min(timeout, self.ask_seconds(at))))
         return self.consistency_level or "quorum"
 
@@ -327,14 +327,14 @@ class Exchange:
     # --- time ---
 
     def _set_timer(self, due: float) -> None:
-        """Have `_on_timer` called at `due`, and no earlier."""
+        """Schedule `_on_timer` at `due`, replacing the current timer."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
         self._timer = self.loop.call_at(due, self._on_timer)
 
     def _on_timer(self) -> None:
-        """End the calls that are due, look for silent nodes, and set the timer for the next of either."""
+        """Fail expired calls, check for unresponsive nodes, and schedule the next check."""
         self._timer = None
         now = self.loop.time()
         due = [call for call in self.calls.values() if call.deadline <= now]
@@ -357,7 +357,7 @@ class Exchange:
         return error
 
     def _check_alive(self, link: Link, now: float) -> None:
-        """Ask a node that owes an answer for a sign of life, or give it up: a stopped process keeps its connections."""
+        """Send a keepalive to a silent node, or drop its link: a suspended process keeps its sockets open."""
         if link.asked_at is None:
             if now - link.heard_at >= SILENT_SECONDS:
                 link.asked_at = now
@@ -365,10 +365,10 @@ class Exchange:
         elif now - link.asked_at >= LOST_SECONDS:
             self.links.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
 
-    # --- the end ---
+    # --- shutdown ---
 
     def refuse(self, refusal: Refusal | None) -> None:
-        """Fail all calls with the error that `refusal` makes, those that wait and those to come; None: take calls."""
+        """Fail all pending and future calls with the error from `refusal`. None accepts calls again."""
         self._refusal = refusal
         if refusal is None:
             return
@@ -378,7 +378,7 @@ class Exchange:
             self.fail(call, refused(call, refusal()))
 
     def close(self) -> None:
-        """End all calls, tasks and connections. Writes on their way have an unknown outcome, others no effect."""
+        """End all calls, tasks and connections. In-flight writes have an unknown outcome; unsent ones no effect."""
         was_open, self.is_closed = not self.is_closed, True
         if not (was_open and self.has_loop):
             return

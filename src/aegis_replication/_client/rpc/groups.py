@@ -30,7 +30,7 @@ _STATS: Final = encode_query(Stats())  # the shortest query about keys and value
 class Group:
     """The only group of a cluster, or one generation of a shard. It has its own leader and session.
 
-    Errors call a command or query `name`; "": as it describes itself.
+    The `name` argument of its methods overrides the description of a request in errors.
     """
 
     def __init__(self, exchange: Exchange, replicas: Replicas, locator: Locator, random: Random) -> None:
@@ -54,18 +54,18 @@ class Group:
         return self._make_writer()
 
     def is_level_all(self, consistency: str | None) -> bool:
-        """Whether a write of this level must be shown by every voter; None stands for the cluster's default."""
+        """Whether a write at this level must wait for every voter. None means the cluster's default level."""
         return (consistency or self._exchange.consistency_level) == ALL
 
     async def wait_shown(self, name: str, deadline: float) -> None:
-        """Return when every voter shows all acknowledged writes. Raises NotEverywhere at `deadline`."""
+        """Wait until every voter has applied all acknowledged writes. Raises NotEverywhere at `deadline`."""
         try:
             await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
         except ShardSplit:
             await self.wait_shown_in_parts(name, deadline)
 
     async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
-        """Send a command and return its result. For the level "all", wait until every voter shows it."""
+        """Send a command and return its result. At the level "all", wait until every voter has applied it."""
         call = self.writer.write(command, seconds, name)
         result = decode_result(type(command), await call.future)
         if (consistency or self._exchange.consistency_level) == ALL:
@@ -73,7 +73,7 @@ class Group:
         return result
 
     async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
-        """Ask any query as `reading` says, and return the body of its answer. None: by the cluster's default level."""
+        """Run a query with the options `reading` (None: the cluster's default), and return the reply body."""
         if reading is None:
             level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
             reading = READINGS[level]

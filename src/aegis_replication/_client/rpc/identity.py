@@ -1,13 +1,13 @@
-"""Keeps a client with the cluster that it reached first, even if another cluster takes over an address."""
+"""Pin a client to the cluster that it reached first, even if another cluster takes over an address."""
 
 from aegis_replication._core.protocol.wire import Hello
 from aegis_replication.errors import Refused
 
 
 class ClusterIdentity:
-    """The name, kind and origin of a client's cluster, each pinned by the first node that reports it.
+    """The name, kind and id of a client's cluster, each pinned by the first node that reports it.
 
-    The origin tells clusters of one name apart. Nodes of earlier versions report none.
+    The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none.
     """
 
     __slots__ = ("_name", "is_sharded", "origin")

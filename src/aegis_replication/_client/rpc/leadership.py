@@ -1,12 +1,10 @@
-"""Finds the leader of one group, and its successor while it is silent.
+"""Leader discovery for one group, including failover from an unresponsive leader.
 
-A client learns who leads in two ways. Without a leader it follows the address that a node names, or asks all nodes
-that may hold the group at once.
+If no leader is known, the client follows a node's leader hint, or queries all candidate nodes concurrently.
 
-While a leader is silent it asks the others one after another; calls stay where they are until another node leads. A
-stopped machine, or one behind a black hole, keeps its connections open: without asking, its clients would wait for a
-sign of life long after the others have elected a new leader. Asking decides nothing by itself: answers to calls that
-went elsewhere since are ignored, and sessions make it safe to send writes again.
+If the leader is unresponsive, the client queries the other nodes in turn, and moves its calls only when it finds a new
+leader. Connections to a suspended or partitioned machine stay open, so the keepalive would expire only long after the
+election. Switching is safe: late replies to rerouted calls are ignored, and sessions deduplicate resent writes.
 """
 
 import asyncio
@@ -26,13 +24,13 @@ from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError
 HINTS_MAX: Final = 3  # followed one after another before all nodes are asked
 ANSWER_FIRST_SECONDS: Final = 0.05  # for the other nodes to answer once one has said that it knows no leader
 
-SUCCESSOR_FIRST_SECONDS: Final = 0.02  # between one node that is asked for a successor and the next ...
-SUCCESSOR_GROWTH: Final = 1.15  # ... and so much longer each time
+SUCCESSOR_FIRST_SECONDS: Final = 0.02  # initial interval between probes for a new leader
+SUCCESSOR_GROWTH: Final = 1.15  # growth factor of that interval
 SUCCESSOR_MAX_SECONDS: Final = 0.5
 
 
 class Leadership:
-    """Who leads one group, as far as a client knows."""
+    """A client's view of the leader of one group."""
 
     __slots__ = (
         "_exchange",
@@ -64,11 +62,11 @@ class Leadership:
         self._sender = sender  # of the group's calls
         self._locator = locator
         self._random = random
-        self._on_successor = on_successor  # told the silent leader and the one that leads now
+        self._on_successor = on_successor  # called with the old and the new leader
         self.leader: Link | None = None  # None: to be found
         self._term = 0  # of the leader, as it says; 0: it wasn't asked
         self.leader_timeout = LeaderTimeout()
-        self.last_error = "no node has answered yet"  # what went wrong last, for errors
+        self.last_error = "no node has answered yet"  # included in timeout errors
         self._hint: str | None = None  # address of the leader, as another node says
         self.hints_followed = 0  # since a call was last carried out
         self.is_watching = False  # whether `_check` is going to be called
@@ -80,11 +78,11 @@ class Leadership:
 
     @property
     def has_hint(self) -> bool:
-        """Whether `find` goes to an address that some node named, rather than ask all nodes."""
+        """Whether `find` will follow a leader hint instead of querying all nodes."""
         return self._hint is not None and self.hints_followed < HINTS_MAX
 
     def on_not_leader(self, link: Link, body: bytes) -> None:
-        """Note whom a node names that doesn't lead. `body` is that of its refusal."""
+        """Record the leader hint in `body`, a NOT_LEADER reply."""
         leader, address = named_leader(body)
         self.last_error = f"{link.address} doesn't lead" + (
             f", {leader} does" if leader else ", and knows nobody who does"
@@ -93,14 +91,14 @@ class Leadership:
             self._hint = address
 
     def forget(self, link: Link) -> None:
-        """Take the node behind `link` for the leader no longer."""
+        """Stop treating `link` as the connection to the leader."""
         if self.leader is link:
             self.leader = None
 
     async def find(self, failures: int) -> bool:
         """Look for the leader once; return whether `leader` is known now.
 
-        The more searches have failed before (`failures`), the longer silent nodes are waited for. Raises Refused or
+        The wait for unresponsive nodes grows with `failures`, the number of failed searches. Raises Refused or
         ProtocolError if every node refuses this client.
         """
         if self.has_hint:
@@ -128,7 +126,7 @@ class Leadership:
     async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
         """Ask all candidates at once; return the connection to the first that says it leads, and its term.
 
-        Once one has answered, those that are silent are waited for only as long as the trouble lasts already.
+        After the first reply, the wait for the other nodes is limited, and grows with `failures`.
         """
         candidates = self._locator.candidates(failures)
         asking = {self._exchange.spawn(self._ask(address, candidates)) for address in candidates}
@@ -158,7 +156,7 @@ class Leadership:
         return None, 0
 
     async def _ask(self, address: str, candidates: list[str]) -> tuple[Link | None, int]:
-        """Return the connection to the node at `address` and its term if it leads; else note whom it names."""
+        """Return the link to `address` and its term if that node is the leader; otherwise record its hint."""
         link, claim = await self._locator.ask(address)
         if claim.is_leader:
             return link, claim.term
@@ -178,12 +176,12 @@ class Leadership:
         self._check_at(now + self.leader_timeout.seconds)
 
     def _check_at(self, due: float) -> None:
-        """Have `_check` called at `due`."""
+        """Schedule `_check` at `due`."""
         self.is_watching = True
         self._timer = self._exchange.loop.call_at(due, self._check)
 
     def _check(self) -> None:
-        """Start the search for a successor if the leader has owed an answer for too long."""
+        """Start the search for a successor if a reply from the leader is overdue."""
         exchange, leader, leader_timeout = self._exchange, self.leader, self.leader_timeout
         if leader_timeout.timed_call not in exchange.calls:
             leader_timeout.timed_call = 0  # the call has ended without an answer
@@ -231,7 +229,7 @@ class Leadership:
                 task.cancel()
 
     def _follow(self, leader: Link, successor: Link, term: int) -> None:
-        """Take `successor` for the leader, unless another than the silent `leader` was found meanwhile."""
+        """Adopt `successor` as the leader, unless `leader` has already been replaced."""
         self._term = term
         if self.leader is leader and self._exchange.links.has(successor):
             self.last_error = f"{leader.address} was silent, and {successor.address} leads"
@@ -254,7 +252,7 @@ class Leadership:
     # --- other nodes ---
 
     def _learn_addresses(self, leader: Link, now: float) -> None:
-        """Find out now and then which nodes there are, while a leader is in use."""
+        """Periodically refresh the known node addresses while a leader is in use."""
         if now >= self._learn_due:
             self._learn_due = now + LEARN_SECONDS
             self._exchange.spawn(self._locator.learn_nodes(leader))

@@ -1,4 +1,4 @@
-"""Consistency levels: which state a read may show, and which nodes must show a write before its call returns."""
+"""Consistency levels: the allowed staleness of reads, and the nodes that a write waits for."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,7 +25,7 @@ _VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configurat
 
 
 class Reading(NamedTuple):
-    """Which node answers a read, and how old its state may be."""
+    """The options of a read: the node that serves it, and its allowed staleness."""
 
     staleness_ms: int | None = None  # of any replica's answer, 0: as current as the leader's; None: the leader answers
     is_everywhere: bool = False  # every voter must show it before it is returned
@@ -40,9 +40,9 @@ READINGS: Final = {
 
 
 def reading_of(consistency: str | None, replica: str, max_staleness: float | None) -> Reading | None:
-    """Return how a read is to be answered, by its options; None if none was given: the cluster's default holds then.
+    """Convert read options to a Reading. Returns None, for the cluster's default, if none was given.
 
-    Raises LevelNotSupported or InvalidArgument for options that don't exist or don't fit together.
+    Raises LevelNotSupported or InvalidArgument for unknown or conflicting options.
     """
     if consistency is not None and consistency not in READINGS:
         raise LevelNotSupported(f"consistency = {consistency!r}: reads have the levels 'one', 'quorum' and 'all'")
@@ -72,7 +72,7 @@ def check_writing(consistency: str | None) -> None:
 
 
 class Voters:
-    """Asks every voter whether it shows what a majority has committed: the last step of calls of the level "all"."""
+    """Waits until every voter has applied the committed entries: the last step of the level "all"."""
 
     __slots__ = ("_members", "_read")
 

@@ -19,11 +19,11 @@ from aegis_replication.transport.kinds import wait_streams_closed
 
 DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after its callers have stopped waiting
 REDIAL_SECONDS: Final = 3.0  # until a caller starts a parallel attempt, in case the earlier ones hang
-SETUP_SECONDS_MAX: Final = 4.0  # the most that counts as distance; a slower handshake met a stalled node
+SETUP_SECONDS_MAX: Final = 4.0  # cap on measured latency; a slower handshake indicates a stalled node
 
 
 class Dialer(Protocol):
-    """Makes connections to the ports of nodes that clients use."""
+    """Opens connections to the client ports of nodes."""
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to `address` after its handshake. Raises Unavailable, Refused or ProtocolError."""
@@ -38,7 +38,7 @@ class Connector(NamedTuple):
 
 
 class Link:
-    """One connection to a node, and when the node was heard."""
+    """One connection to a node, with its keepalive state."""
 
     __slots__ = ("address", "asked_at", "connection", "heard_at", "is_unverified", "origin", "setup_seconds")
 
@@ -46,9 +46,9 @@ class Link:
         self.address = address
         self.connection: ClientConnection
         self.heard_at = now  # when the last packet came
-        self.asked_at: float | None = None  # when the node was asked for a sign of life; None: not since `heard_at`
+        self.asked_at: float | None = None  # when a keepalive was sent; None: not since `heard_at`
         self.origin = 0  # of the node's cluster; 0: not reported
-        self.is_unverified = False  # the client knows its cluster's origin, and the node has none yet
+        self.is_unverified = False  # the client knows its cluster id, but the node has none yet
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
 
     @property
@@ -63,10 +63,10 @@ class Link:
 
 
 class Links:
-    """The links of one client, by address. A link that was lost is made anew at its next use.
+    """The links of one client, by address. A lost link is reconnected at its next use.
 
-    `on_replies` is told the link and the packets that came, `on_lost` the link that has ended and the reason. `calls`
-    holds the owner's unfinished calls.
+    `on_replies` receives a link and its incoming packets; `on_lost` receives a lost link and the reason. `calls` holds
+    the owner's pending calls.
     """
 
     def __init__(
@@ -179,7 +179,7 @@ class Links:
             self._mismatch = ""
 
     def on_origin_notice(self, link: Link, body: bytes) -> None:
-        """Note the origin that a node has learned after its handshake, and drop `link` if it is another cluster's."""
+        """Record a cluster id that was reported after the handshake, and drop `link` if the id doesn't match."""
         link.origin = int.from_bytes(body, "little")
         if self.has(link):  # otherwise `_dial` is about to verify it
             try:
@@ -188,7 +188,7 @@ class Links:
                 self.drop(link, str(error))
 
     def travel_seconds(self, address: str) -> float:
-        """Return the time to allow for the distance to `address`: a round trip, plus handshakes without a link."""
+        """Return the network latency to allow for `address`: a round trip, plus handshakes if not connected."""
         if link := self._links.get(address):
             return link.setup_seconds / 2
         return 1.5 * max((link.setup_seconds for link in self._links.values()), default=0.0)

@@ -43,7 +43,7 @@ class LocalDialer:
 class _CrossingConnection:
     """A connection to a node on another event loop.
 
-    Packets go from one loop to the other once a turn, many at a time. "Near" is the client's loop, "far" the node's.
+    Packets cross in one batch per loop iteration. "Near" is the client's loop, and "far" is the node's.
     """
 
     __slots__ = (

@@ -1,4 +1,4 @@
-"""Where a client looks for a group, and how it asks a node who leads it: the home group, or a shard."""
+"""Locators, which find the candidate nodes and the leader of the home group or of a shard."""
 
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
@@ -16,13 +16,13 @@ from aegis_replication.shard.map import Shard
 
 LEARN_SECONDS: Final = 5.0  # until a client in use asks again who the nodes are: they may be replaced meanwhile
 MISSED_SECONDS: Final = 0.5  # between two requests for routes while shards aren't found
-WIDE_SEARCH_EVERY: Final = 4  # of so many searches for a shard, one asks all nodes: a move's source is no wanted voter
+WIDE_SEARCH_EVERY: Final = 4  # every nth search queries all nodes, because the map omits a move's source
 
 _MEMBERS: Final = encode_admin(Members())
 
 
 class Claim(NamedTuple):
-    """What a node says about the leader of a group."""
+    """A node's report about the leader of a group."""
 
     is_leader: bool  # the node itself
     term: int = 0  # 0: not told
@@ -34,14 +34,14 @@ class Locator(Protocol):
     """Knows which nodes may hold one group, and how requests name it."""
 
     group: GroupId
-    generation: bytes  # stands before the body of commands, queries and reads; empty unless the group is a shard
-    label: str  # stands before what errors say of the group
+    generation: bytes  # prefix of commands, queries and reads; empty unless the group is a shard
+    label: str  # prefix of error messages about the group
 
     def candidates(self, failures: int) -> list[str]:
-        """Return the addresses at which to look for the group, after `failures` searches in vain."""
+        """Return the addresses at which to look for the group after `failures` failed searches."""
 
     async def ask(self, address: str) -> tuple[Link, Claim]:
-        """Return the connection to the node at `address`, and who leads by its word. Raises as `Exchange.ask_node`."""
+        """Return the link to `address` and that node's leader claim. Raises as `Exchange.ask_node` does."""
 
     def on_missed(self) -> None:
         """Note that the group, or its leader, wasn't where it was looked for."""
@@ -64,7 +64,7 @@ class HomeLocator:
         return self._exchange.endpoints
 
     async def ask(self, address: str) -> tuple[Link, Claim]:
-        """Return the connection to the node at `address`, and who leads by its status."""
+        """Return the link to `address` and the leader claim in that node's status."""
         link, report = await self._exchange.ask_status(address)
         if self._exchange.links.is_sharded:
             self.group = CATALOG_GROUP
@@ -100,7 +100,7 @@ class ShardLocator:
         return [*dict.fromkeys([*voters, *self._exchange.endpoints])]
 
     async def ask(self, address: str) -> tuple[Link, Claim]:
-        """Return the connection to the node at `address`, and who leads: only a leader tells the members."""
+        """Return the link to `address` and that node's leader claim. Only a leader returns the members."""
         try:
             link, body = await self._exchange.ask_node(address, wire.ADMIN, self.group, _MEMBERS, "members")
         except Declined as declined:
@@ -115,9 +115,9 @@ class ShardLocator:
         return link, Claim(True, decode_members(body).term)
 
     def on_missed(self) -> None:
-        """Have newer routes fetched, unless that was done a moment ago."""
+        """Refresh the routes, at most once every MISSED_SECONDS."""
         self._routes.refresh(MISSED_SECONDS)
 
     async def learn_nodes(self, leader: Link) -> None:
-        """Have newer routes fetched, unless that was done lately for another shard."""
+        """Refresh the routes, at most once every LEARN_SECONDS across all shards."""
         self._routes.refresh(LEARN_SECONDS)

@@ -20,11 +20,11 @@ from aegis_replication.errors import (
 )
 
 READS_MAX: Final = 100_000
-"""So many reads may wait in one client; the next is refused with Overloaded."""
+"""The maximum number of pending replica reads per client. Further reads raise Overloaded."""
 
 CONNECT_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 0.5  # within which a replica has to answer before another one is asked
-PAUSE_SECONDS: Final = 0.02  # after the first failure; so much longer after each, up to 8 times as long
+PAUSE_SECONDS: Final = 0.02  # linear backoff step; the delay is capped at 8 steps
 
 _REFUSALS: Final = {wire.NOT_LEADER: " knows no leader", wire.MOVED: " has no copy"}
 
@@ -32,7 +32,7 @@ Answer = tuple[int, bytes]  # status and body
 
 
 class Replicas:
-    """Asks one replica of each group, and stays with it until it can't answer; then it asks another one."""
+    """Sends each group's reads to one replica, and fails over when that replica can't serve them."""
 
     def __init__(self, connector: Connector, random: Random) -> None:
         self._random = random
@@ -44,7 +44,7 @@ class Replicas:
         self._is_closed = False
 
     def refuse(self, refusal: Refusal | None) -> None:
-        """Fail all reads with the error that `refusal` makes, those that wait and those to come; None: take reads."""
+        """Fail all pending and future reads with the error from `refusal`. None accepts reads again."""
         self._refusal = refusal
         if refusal is not None:
             for _, future in self._waiting.values():
@@ -63,8 +63,8 @@ class Replicas:
     ) -> bytes:
         """Return the answer to `query` in the group of `locator`, by any replica or the node and address `at`.
 
-        Raises DeadlineExceeded or Unavailable, with `what` was asked, when no replica could answer in time; Overloaded
-        when too many reads wait; and the error that the state machine answered with.
+        Raises DeadlineExceeded or Unavailable if no replica replies in time, Overloaded if too many reads are pending,
+        or the state machine's error. `what` describes the read in errors.
         """
         if self._refusal is not None:
             raise self._refusal()
@@ -112,13 +112,13 @@ class Replicas:
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
     def _choose(self, locator: Locator) -> str:
-        """Return the address of the group's replica that is asked, drawn at the first read."""
+        """Return the address of the group's current replica, chosen at random on the first read."""
         if locator.group not in self._chosen:
             self._chosen[locator.group] = self._random.choice(locator.candidates(0))
         return self._chosen[locator.group]
 
     def _leave(self, locator: Locator, address: str, failures: int) -> None:
-        """Ask another replica of the group than that at `address` from now on, if another is known."""
+        """Switch the group's reads from `address` to another replica, if one is known."""
         locator.on_missed()
         if self._chosen.get(locator.group) == address:
             others = [each for each in locator.candidates(failures) if each != address]

@@ -1,4 +1,4 @@
-"""Sends the calls of one group to its leader, and sends them again until they are answered or time out."""
+"""Route the calls of one group to its leader, and retry them until they succeed or time out."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,10 +14,10 @@ from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import ProtocolError, Refused
 
-BACKPRESSURE_SECONDS: Final = 1.0  # since a call found no room: until then an answer to another is no reason to hurry
+BACKPRESSURE_SECONDS: Final = 1.0  # for this long after backpressure, a reply doesn't reset the backoff
 
-# Refused for want of room, calls go out again little by little: so many bytes at first, until one of them is accepted,
-# and a large one no sooner than this rate allows. Sent all at once, they would take the leader's time for nothing.
+# Under backpressure, only PROBE_BYTES of calls are resent until one is accepted, and large calls are rate-limited.
+# Resending everything at once would waste the leader's time.
 PROBE_BYTES: Final = 64 * 1024
 PROBE_BYTES_PER_SECOND: Final = 1024 * 1024
 PAUSE_LARGE_MAX_SECONDS: Final = 2.0
@@ -26,7 +26,7 @@ PAUSE_LARGE_MAX_SECONDS: Final = 2.0
 class Router:
     """The calls of one client to one group.
 
-    A call that is sent twice never happens twice: a write carries its place in a session, a query changes nothing.
+    Retries are idempotent: sessions deduplicate writes by sequence number, and queries change nothing.
     """
 
     def __init__(
@@ -40,20 +40,20 @@ class Router:
         self._exchange = exchange
         self._locator = locator
         self._random = random
-        self._on_session_expired = on_session_expired  # told a write whose session the cluster has forgotten
+        self._on_session_expired = on_session_expired  # called with a write whose session has expired
         self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
         self.leader_timeout = self._leadership.leader_timeout
         self._waiting: list[Call] = []  # to be sent as soon as there is a leader, and no pause
         self._search: asyncio.Task[None] | None = None  # for a leader
         self._pause: asyncio.TimerHandle | None = None
-        self._failures = 0  # pauses made since the last answer, or in all of a time when many calls find no room
+        self._failures = 0  # backoffs since the last reply, or since backpressure began
         self._backpressure_until = 0.0
-        self._is_probing = False  # calls found no room, and none of them has been accepted since
+        self._is_probing = False  # backpressure rejected calls, and none has been accepted since
         exchange.senders.append(self)
 
     @property
     def last_error(self) -> str:
-        """What went wrong last, for the error of a call that gets no answer."""
+        """The most recent failure, for the message of a call that times out."""
         return self._locator.label + self._leadership.last_error
 
     def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
@@ -72,23 +72,23 @@ class Router:
             self._waiting.append(call)
             self._send_waiting()
 
-    # --- what comes back ---
+    # --- replies ---
 
     def on_answered(self, now: float) -> None:
-        """Begin with the shortest pause again, unless many calls find no room."""
+        """Reset the backoff, unless there was backpressure recently."""
         self._leadership.hints_followed = 0
         if now >= self._backpressure_until:
             self._failures = 0
 
     def on_capacity(self) -> None:
-        """Send all calls that wait: one was carried out that had found no room before."""
+        """Send all queued calls, because a call that backpressure had rejected has succeeded."""
         self._is_probing = False
         if self._waiting and self._pause is not None:
             self._pause.cancel()
             self._end_pause()
 
     def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
-        """Keep a call that the node behind `link` refused, and send it again: elsewhere, or after a pause."""
+        """Retry a refused call, on another node or after a backoff."""
         if status == wire.SESSION_EXPIRED:
             self._on_session_expired(call)
         elif status == wire.NOT_LEADER:
@@ -119,26 +119,26 @@ class Router:
             self._start_pause()
 
     def on_lost(self, link: Link, reason: str) -> None:
-        """Send again what was on its way by a connection that has ended."""
+        """Resend the calls that were in flight on a lost connection."""
         self._leadership.last_error = reason
         self._waiting += self._exchange.recall(link, self)
         self._leave(link)
 
     def _on_successor(self, leader: Link, successor: Link) -> None:
-        """Send `successor` what the silent `leader` has not answered."""
+        """Resend to `successor` the calls that `leader` has not answered."""
         self._waiting += self._exchange.recall(leader, self)
         self._send_all()
 
     def _leave(self, link: Link) -> None:
-        """Look for another leader than the node behind `link`, if calls wait."""
+        """Stop using `link` as the leader, and start leader discovery if calls are queued."""
         self._leadership.forget(link)
         if self._waiting:
             self._send_waiting()
 
-    # --- calls that wait ---
+    # --- queued calls ---
 
     def _send_waiting(self) -> None:
-        """Send the calls that wait unless a pause is on, or look for a leader first."""
+        """Send the queued calls, finding the leader first if necessary. Does nothing during a backoff."""
         if self._pause is not None or self._exchange.is_closed:
             return
         if self._leadership.leader is not None:
@@ -147,7 +147,7 @@ class Router:
             self._search = self._exchange.spawn(self._find_leader())
 
     def _send_all(self) -> None:
-        """Send the leader all calls that wait; only the first of them after calls found no room."""
+        """Send all queued calls to the leader; under backpressure, only the first PROBE_BYTES."""
         leader = self._leadership.leader
         assert leader is not None, f"{len(self._waiting)} calls are to be sent, and nobody leads"
         waiting, self._waiting = self._waiting, []
@@ -162,7 +162,7 @@ class Router:
                 self._exchange.send(call, leader, self._locator.group, self._locator.generation)
 
     async def _find_leader(self) -> None:
-        """Look for the leader until it is found or no call waits, and send it what waits."""
+        """Search for the leader while calls are queued, then send them."""
         while self._waiting:
             try:
                 is_found = await self._leadership.find(self._failures)
@@ -179,10 +179,10 @@ class Router:
                 await asyncio.sleep(self._next_backoff_seconds())
             self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
 
-    # --- pauses ---
+    # --- backoff ---
 
     def _start_pause(self) -> None:
-        """Keep the calls that wait for a moment, unless a pause is on."""
+        """Start the backoff timer, unless it is running."""
         if self._pause is None and not self._exchange.is_closed:
             seconds = self._next_backoff_seconds()
             if self._is_probing and self._waiting:
@@ -191,20 +191,20 @@ class Router:
             self._pause = self._exchange.loop.call_later(seconds, self._end_pause)
 
     def _end_pause(self) -> None:
-        """Send the calls that have waited for the end of the pause."""
+        """Send the queued calls at the end of a backoff."""
         self._pause = None
         if self._waiting:
             self._send_waiting()
 
     def _next_backoff_seconds(self) -> float:
-        """Return a longer pause each time until an answer comes."""
+        """Count a failure, and return the next backoff delay."""
         self._failures += 1
         return backoff_seconds(self._failures, self._random)
 
-    # --- the end ---
+    # --- shutdown ---
 
     def stop(self) -> None:
-        """Look for no leader, and forget the calls that wait: they are about to end."""
+        """Cancel leader discovery and clear the queue, because all calls are about to fail."""
         if self._search is not None:
             self._search.cancel()
         self._waiting.clear()

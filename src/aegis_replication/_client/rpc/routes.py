@@ -1,4 +1,4 @@
-"""What a client knows of a cluster's shards: whether there are any, their map, and the addresses of the nodes."""
+"""A client's routing table: the shard map, if the cluster has one, and the node addresses."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
@@ -42,9 +42,9 @@ class RouteTable:
         exchange.senders.append(self)
 
     async def fetch(self, asked: Any, timeout: float) -> float:
-        """Wait until a node has said which shards there are, and return the seconds that are left of `timeout`.
+        """Fetch the shard map, and return the seconds that remain of `timeout`.
 
-        Raises Unavailable, which names the call `asked`, if none has in time; Refused or ProtocolError if all refuse.
+        Raises Unavailable, naming the call `asked`, on timeout; Refused or ProtocolError if all nodes refuse.
         """
         call = self._exchange.new_call(self, wire.ROUTES, asked, b"", timeout)
         self._waiting.append(call)
@@ -60,7 +60,7 @@ class RouteTable:
             self._fetching = self._exchange.spawn(self._fetch_for_all())
 
     def voter_addresses(self, shard: GroupId) -> list[str]:
-        """Return the known addresses of the nodes that should hold `shard`. One in use goes before an announced one."""
+        """Return the known addresses of the shard's voters, preferring connected ones to advertised ones."""
         assert self.map is not None, f"shard {shard} without a map"
         addresses = self._addresses | self._exchange.links.addresses()
         return [addresses[node] for node in self.map[shard].voters if node in addresses]

@@ -1,4 +1,4 @@
-"""A client's session: which sequence the next write gets, and up to which one every write has ended."""
+"""Client sessions, whose sequence numbers let the cluster deduplicate retried writes."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,8 +9,8 @@ from aegis_replication._base.ids import SessionId
 class Session:
     """The sequences of one session. Sequence 0 opens it, writes count from 1.
 
-    The cluster remembers the results of as many writes above the floor as its window holds. So a write that comes
-    twice is recognised as long as no more are on their way.
+    The cluster keeps the results of a window of writes, starting at the floor. It can deduplicate retries as long as
+    all in-flight writes lie within that window.
     """
 
     __slots__ = ("_answered", "_window", "floor", "id", "is_open", "next_sequence", "on_expired")
@@ -24,7 +24,7 @@ class Session:
         self.floor = 1
         # Sequences above the floor whose writes have ended. Invariant: each is in (floor, next_sequence).
         self._answered: set[int] = set()
-        self._window = 0  # so many sequences from the floor on may be in use
+        self._window = 0  # how many sequence numbers, starting at the floor, may be in use
 
     def open(self, window: int) -> None:
         """Note that the cluster knows the session now, and remembers `window` results."""

@@ -39,7 +39,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
 async def ask_statuses(exchange: Exchange, seconds: float, *, is_adaptive: bool) -> tuple[NodeStatus, ...]:
     """Return one status of each node, ordered by name. Former addresses that don't answer are left out.
 
-    Each node has `seconds` to answer; with `is_adaptive`, only as much of that time as its distance needs.
+    Each node has `seconds` to reply; `is_adaptive` shortens that timeout according to the node's latency.
     """
 
     async def ask(address: str) -> NodeStatus:

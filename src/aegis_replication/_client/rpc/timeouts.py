@@ -1,9 +1,9 @@
-"""How long a client waits: for a silent leader before it asks who leads now, and before it tries again."""
+"""The adaptive timeout for an unresponsive leader, and the backoff between retries."""
 
 from random import Random
 from typing import Final
 
-LEADER_TIMEOUT_MIN_SECONDS: Final = 0.1  # below the shortest usual election: asked sooner, no node knows anything new
+LEADER_TIMEOUT_MIN_SECONDS: Final = 0.1  # just under a typical election; probing sooner finds nothing
 LEADER_TIMEOUT_MAX_SECONDS: Final = 1.0
 
 PAUSE_FIRST_SECONDS: Final = 0.02
@@ -11,16 +11,16 @@ PAUSE_MAX_SECONDS: Final = 0.25
 
 
 def backoff_seconds(failures: int, random: Random) -> float:
-    """Return a pause that is longer after more `failures`, drawn so that clients don't come in step."""
+    """Return an exponential backoff delay with jitter after `failures` failures."""
     longest: float = min(PAUSE_MAX_SECONDS, PAUSE_FIRST_SECONDS * 2 ** min(failures, 10))
     return longest * random.uniform(0.5, 1.0)
 
 
 class LeaderTimeout:
-    """Measures how long one group's leader takes to answer, one call at a time.
+    """An adaptive timeout based on the response time of one group's leader, sampled one call at a time.
 
-    Computed as TCP computes its retransmission timeout (RFC 6298): the mean time of an answer plus four deviations. So
-    a leader that is slow to everybody isn't doubted all the time.
+    Like TCP's retransmission timeout (RFC 6298), it is the mean response time plus four deviations, so a consistently
+    slow leader doesn't trigger constant leader discovery.
     """
 
     __slots__ = ("_deviation", "_mean", "_timed_from", "timed_call")
@@ -35,7 +35,7 @@ class LeaderTimeout:
         self.timed_call, self._timed_from = number, now
 
     def end_timing(self, now: float) -> None:
-        """Take the timed call's answer, which has come now, into the estimate."""
+        """Add the response time of the timed call to the estimate."""
         took = now - self._timed_from
         self.timed_call = 0
         if not self._mean:
@@ -46,5 +46,5 @@ class LeaderTimeout:
 
     @property
     def seconds(self) -> float:
-        """Silence after which another leader is looked for: 0.1 to 1 s."""
+        """The time without a reply after which leader discovery starts: 0.1 to 1 s."""
         return min(LEADER_TIMEOUT_MAX_SECONDS, max(LEADER_TIMEOUT_MIN_SECONDS, self._mean + 4 * self._deviation))

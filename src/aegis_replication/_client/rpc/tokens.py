@@ -1,4 +1,4 @@
-"""Tokens at a client: how they are made and found, and on which connections they are shown."""
+"""Client tokens: generation, loading, and authentication of connections."""
 
 import os
 import secrets
@@ -52,7 +52,7 @@ class Login:
         self.may_leave = insecure or (tls is not None and tls.mode == "require")
 
     def check_address(self, address: str) -> None:
-        """Raise Refused if others could read the token on its way to `address`."""
+        """Raise Refused if the token could reach `address` over an unencrypted network connection."""
         if self.token and not self.may_leave and not is_loopback(parse_address(address, what="address")):
             raise Refused(
                 f"{address}: the token would cross the network unencrypted: use TLS, or in a network that you trust "
@@ -60,23 +60,23 @@ class Login:
             )
 
     def log_in(self, link: Link) -> None:
-        """Show the token, if there is one, on a new link. Raises what `check_address` raises."""
+        """Authenticate a new link with the token, if any. Raises as `check_address` does."""
         if self.token:
             self.check_address(link.address)
             self.show(link.connection)
 
     def change(self, token: str, links: Sequence[Link]) -> None:
-        """Show another token from now on, also on the open `links`. Raises what `check_address` raises."""
+        """Switch to another token, including on the open `links`. Raises as `check_address` does."""
         self.token = token and token_bytes(token).decode()
         for link in links:
             self.check_address(link.address)
             self.show(link.connection)
 
     def show(self, connection: ClientConnection) -> None:
-        """Send the token if the node knows tokens. Nobody waits for the answer: a bad one fails the next requests."""
+        """Send the token if the node supports tokens. The reply is ignored: a bad token fails later requests."""
         if packet := self.packet_for(connection.hello):
             connection.send(packet)
 
     def packet_for(self, node: wire.Hello) -> bytes:
-        """Return the request that shows the token to a node; b"" if its program knows no tokens."""
+        """Return the login request for a node; b"" if its version doesn't support tokens."""
         return wire.encode_request(wire.LOGIN, 0, 0, self.token.encode()) if node.features & CHECKS_ACCESS else b""

@@ -1,7 +1,7 @@
-"""Writes of unknown outcome: the client closes their sequences, and `OutcomeUnknown.settle` tells what came of it.
+"""Resolve writes of unknown outcome, for `OutcomeUnknown.settle`, by closing their sequence numbers.
 
-A session carries out one command for each sequence. So a command without effect, sent under the sequence of a write,
-is either answered with the result of that write, or takes its place for ever. Nodes of any version do that.
+A session applies one command per sequence number. A no-op sent with a write's number therefore either returns that
+write's result or permanently prevents the write. This works with nodes of any version.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class UnknownWrite:
         router.send(call)
 
     async def settle(self, timeout: float | None) -> Settled:
-        """Return what became of the write. Raises OutcomeUnknown if the cluster doesn't tell within `timeout`."""
+        """Return the outcome of the write. Raises OutcomeUnknown if it isn't known within `timeout`."""
         await asyncio.wait([self._closed], timeout=TIMEOUT_SECONDS if timeout is None else seconds_of(timeout))
         if not self._closed.done():
             raise OutcomeUnknown(self._what, "the cluster has not answered yet", self.settle)
@@ -67,7 +67,7 @@ class UnknownWrite:
         return Settled(False) if body == self._unapplied else self._outcome(body)
 
     def _outcome(self, body: bytes) -> Settled:
-        """Return the outcome of a write that was carried out with the result `body`."""
+        """Return the outcome of a write that was executed with the result `body`."""
         result: Any = decode_result(self._kind, body)
         if isinstance(result, Vote):
             return Settled(result.verdict == "committed", result)

@@ -1,4 +1,4 @@
-"""The writes of one client to one group, each applied once however often it is sent (thesis §6.3)."""
+"""The writes of one client to one group, deduplicated by sessions (thesis §6.3)."""
 
 import asyncio
 import secrets
@@ -23,7 +23,7 @@ from aegis_replication.state_machine.commands import SESSION_BYTES, Command, enc
 
 
 class Writer:
-    """Gives each write a place in a session of its group, and hands it to `router`, which sends the group's reads too.
+    """Assigns each write a sequence number, and passes it to `router`, which also sends the group's reads.
 
     The first write opens the session. Another one is opened when the cluster has forgotten it. Writers of the same
     group may share a router.
@@ -37,13 +37,13 @@ class Writer:
         self._on_unknown = self._close_sequence  # bound once, since every write carries it
         self._session = Session(b"")
         self._opening: Call | None = None  # the call that opens the next session
-        # Writes without a place in the session yet, in the order they came. Bounded by the exchange's CALLS_MAX.
+        # FIFO of writes that have no sequence number yet. Bounded by the exchange's CALLS_MAX.
         self._queue: deque[Call] = deque()
 
     def write(self, command: Any, timeout: float, name: str = "") -> Call:
         """Send a command. The call's future holds the body of its OK reply, or the error that ended the call.
 
-        Errors call the command `name`; "": as it describes itself.
+        `name` overrides the description of the command in errors.
         """
         call = self.router.new_call(wire.COMMAND, command, b"", timeout)
         call.name, call.on_unknown = name, self._on_unknown
@@ -73,7 +73,7 @@ class Writer:
         self.router.send(call)
 
     def _send_queued(self) -> None:
-        """Send queued writes until the session has no room; go on when calls have ended."""
+        """Send queued writes until the session's window is full, and continue when calls complete."""
         queue = self._queue
         while queue:
             if queue[0].future.done():  # it timed out, or its caller has given up
@@ -89,7 +89,7 @@ class Writer:
             self._exchange.call_after_ended(self._send_queued)
 
     def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
-        """Begin to find out what became of a write of keys, so that `error` can be settled."""
+        """Start resolving the outcome of a key-value write, for `error.settle`."""
         if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit):
             with suppress(AegisError):  # the client is closed
                 error.settler = UnknownWrite(call, self.router).settle
@@ -164,7 +164,7 @@ class Reservation:
         self.place: tuple[Session, int] | None = None  # from when the sequence is taken until it is used
 
     async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
-        """Wait for room in an open session, and return that session and the sequence. Errors name the call `name`."""
+        """Reserve a sequence number, and return the session id and the number. `name` is used in errors."""
         if not self._writer._session.id.startswith(self._writer._exchange.session_prefix):
             self._writer._session.expire()  # no shard would prepare a transaction that is named after it
         await self._writer.write(self, timeout, name).future

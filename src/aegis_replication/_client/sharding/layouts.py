@@ -1,4 +1,4 @@
-"""The shards as a client knows them at one time, and how it learns of those that a split has made."""
+"""Immutable snapshots of a client's shard map, and their refresh after a split."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -88,7 +88,7 @@ class Layout:
 
 
 class Layouts:
-    """The newest Layout of one client. A call that has begun with an earlier one ends with it, or begins anew."""
+    """Tracks a client's newest Layout. A call either completes with its initial layout or restarts."""
 
     __slots__ = ("_layout", "_make_group", "_routes", "groups")
 

@@ -1,4 +1,4 @@
-"""Merges the pages of several shards into one order of keys. It sends nothing: it says what to fetch next."""
+"""Merge the pages of several shards in key order. This module does no I/O; it returns the requests to send."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
@@ -19,8 +19,8 @@ _KEY: Final = attrgetter("key")
 class Merge:
     """A walk through one range of keys over several shards: fetch `requests`, `add` the answers, and repeat.
 
-    An item is released only when every shard has been read up to its key, so none is skipped behind a cut answer.
-    At most one and a half answers of each shard are held back.
+    An item is released only when every shard has been read up to its key, so a truncated page skips no items. At most
+    one and a half pages per shard are buffered.
     """
 
     __slots__ = ("_cursors", "_end", "_held", "_is_ordered", "_refill_at")
@@ -65,7 +65,8 @@ class Merge:
     def page(self, released: list[KeyValue], limit: int) -> Page | None:
         """Return the page that all items `released` so far make; None if more should be fetched for it.
 
-        What is held back is fetched again for the next page. So large values end a page only once they outweigh that.
+        Buffered items are refetched for the next page, so a page ends by size only once it is at least as large as the
+        buffers.
         """
         if self.is_done and len(released) <= limit:
             return Page(tuple(released), None)

@@ -1,4 +1,4 @@
-"""Calls on a sharded cluster: which shards each one goes to, and how their answers become one result."""
+"""Route calls to the shards of a cluster, and combine their results."""
 
 import asyncio
 from collections import Counter
@@ -45,7 +45,7 @@ _ALL_TOKENS: Final = Shard(0)
 
 
 class Shards:
-    """The shards of a cluster as one client uses them. Each part of a result is current by itself.
+    """A client's access to the shards. A result from several shards is not a consistent snapshot.
 
     An attempt that raises ShardSplit had no effect, and is made again with a newer layout.
     """
@@ -115,7 +115,7 @@ class Shards:
     # --- writes ---
 
     def write(self, command: Command, consistency: str | None, seconds: float, name: str) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that carries out `command`."""
+        """Return the coroutine that executes `command`."""
         if isinstance(command, DeleteRange):
             return self._retry_on_split(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
         if isinstance(command, Batch):
@@ -128,7 +128,7 @@ class Shards:
     def _write_batch(
         self, batch: Batch, consistency: str | None, name: str, layout: Layout, seconds: float
     ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that carries out a batch: as one command in one shard, else by two-phase commit."""
+        """Return the coroutine that executes a batch: as one command in one shard, else by two-phase commit."""
         if (count := len(batch.operations) + len(batch.conditions)) > OPERATIONS_PER_BATCH_MAX:
             raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
         parts = divide(batch, layout.ids_of_piece)
@@ -196,7 +196,7 @@ class Shards:
         return await self._retry_on_split(lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
 
     async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
-        """Settle a transaction now, and return whether it is committed; None if it was settled already."""
+        """Resolve a transaction now, and return whether it committed; None if it was already resolved."""
         deadline = _deadline(seconds)
         found = await self.unsettled(transaction, seconds / 2)
         if not found.transactions:

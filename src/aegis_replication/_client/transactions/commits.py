@@ -19,18 +19,18 @@ from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, 
 from aegis_replication.state_machine.commands import BatchResult
 
 COMMITS_MAX: Final = 256
-"""How many commits of one client are under way at a time. Others wait before they lock anything."""
+"""The maximum number of concurrent commits per client. Further commits wait before taking any locks."""
 
 _VOTE: Final = msgspec.msgpack.Decoder(Vote)
 
 
 class Commits:
-    """The two-phase commits of one client. Errors call a commit `name`; deadlines are times of the event loop."""
+    """The two-phase commits of one client. `name` is used in errors; deadlines are times of the event loop."""
 
     __slots__ = ("_slots", "resolver")
 
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
-        """`groups` has all shards known so far. Settling names no keys, so any generation will do for it."""
+        """`groups` has all known shards. Resolution commands name no keys, so any generation works."""
         self._slots = asyncio.Semaphore(COMMITS_MAX)
         self.resolver = TransactionResolver(groups)
 
@@ -42,9 +42,10 @@ class Commits:
         deadline: float,
         name: str,
     ) -> BatchResult:
-        """Carry out all parts or none. An attempt that met a lock, or was ended by a leader, is made again.
+        """Commit all parts atomically. An attempt that hits a lock or is aborted by a leader is retried.
 
-        `groups` have the generations by which the parts were made. Raises ShardSplit, without effect, if one is over.
+        `groups` must have the generations used to compute `parts`. If one is outdated, nothing is written and
+        ShardSplit is raised.
         """
         coordinator = Coordinator(parts)
         await self._acquire_slot(deadline, name)
@@ -64,7 +65,7 @@ class Commits:
         return result
 
     async def _acquire_slot(self, deadline: float, name: str) -> None:
-        """Take one of the places for commits. Raises Overloaded if none gets free in time."""
+        """Acquire a commit slot. Raises Overloaded if none is free by `deadline`."""
         if not self._slots.locked():
             await self._slots.acquire()
             return
@@ -125,7 +126,7 @@ def _of_whole_batch(error: OutcomeUnknown, coordinator: Coordinator) -> OutcomeU
 
 
 async def _settle(error: OutcomeUnknown, coordinator: Coordinator, timeout: float | None) -> Settled:
-    """Return what became of the batch whose Commit has raised `error`."""
+    """Return the outcome of the batch whose Commit raised `error`."""
     try:
         vote = (await error.settle(timeout=timeout)).result
     except OutcomeUnknown as again:

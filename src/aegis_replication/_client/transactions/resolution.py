@@ -1,4 +1,4 @@
-"""The commands by which a client settles transactions. What it fails to send, the shards' leaders make up for."""
+"""Client-side resolution of transactions. If the client fails to finish, the shard leaders take over."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -17,13 +17,13 @@ from aegis_replication._core.transactions.resolution import Step, ask_primary, c
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
-SEND_SECONDS: Final = 2.0  # for one command in the background; after that the leaders are at it anyway
-FORGET_SECONDS: Final = 0.2  # for which Forget steps gather: a record is in nobody's way
-CLOSE_SECONDS: Final = 0.5  # for which a client that closes goes on settling
+SEND_SECONDS: Final = 2.0  # timeout of a background command; the leaders have taken over by then
+FORGET_SECONDS: Final = 0.2  # batching delay of Forget steps; a commit record blocks nothing
+CLOSE_SECONDS: Final = 0.5  # how long a closing client keeps resolving
 
 
 class TransactionResolver:
-    """Sends settling steps and those that follow from them, many in one command."""
+    """Sends resolution steps and their follow-up steps, batched into commands."""
 
     __slots__ = ("_groups", "_later", "_sent", "_soon")
 
@@ -55,7 +55,7 @@ class TransactionResolver:
         return done
 
     async def resolve(self, transaction: TransactionId, shards: Sequence[GroupId], deadline: float) -> bool | None:
-        """Settle a transaction in `shards`, and return whether it is committed; None if somebody else was quicker."""
+        """Resolve a transaction in `shards`, and return whether it committed; None if it was already resolved."""
         for command, result in await self.complete([ask_primary(transaction, shard) for shard in shards], deadline):
             # A missing record proves an abort only if a shard still held locks afterwards.
             if isinstance(command, Resolve) and (result or command.items[0][1]):
@@ -89,7 +89,7 @@ class TransactionResolver:
         return call.future
 
     def _on_answered(self, shard: GroupId, command: Resolution, answer: "asyncio.Future[bytes]") -> None:
-        """Go on with the steps that follow a command, if it was carried out."""
+        """Queue the follow-up steps of a command if it succeeded."""
         self._sent.discard(answer)
         if answer.exception() is None:
             self.add(steps_after(shard, command, msgspec.msgpack.decode(answer.result())))

@@ -49,14 +49,14 @@ class GetMany(Protocol):
     async def __call__(
         self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
     ) -> list[KeyValue | None]:
-        """Return what each key holds, in their order; None for absent ones. Errors call the request `name`."""
+        """Return what each key holds, in their order; None for absent ones. `name` is used in errors."""
 
 
 class Write(Protocol):
     """The request by which a transaction commits."""
 
     async def __call__(self, command: Batch, consistency: str | None, timeout: float | None, *, name: str) -> Any:
-        """Carry out the command, and return its BatchResult. Errors call the request `name`."""
+        """Execute the command, and return its BatchResult. `name` is used in errors."""
 
 
 class Transaction:
@@ -202,7 +202,7 @@ class Transaction:
             self._require_capacity(1)
         self._written[name] = value
 
-    # --- its end ---
+    # --- commit and rollback ---
 
     async def commit(self) -> None:
         """Apply all writes atomically. Leaving the transaction's block calls this method.
@@ -217,7 +217,7 @@ class Transaction:
         self._state = TransactionState.COMMITTING
         try:
             await self._submit()
-        except NotEverywhere:  # every voter was asked for, a majority has it
+        except NotEverywhere:  # committed on a majority, although not applied by every voter
             self._state = TransactionState.COMMITTED
             raise
         except (OutcomeUnknown, asyncio.CancelledError):
@@ -229,7 +229,7 @@ class Transaction:
         self._state = TransactionState.COMMITTED
 
     async def _submit(self) -> None:
-        """Send the writes, with what was read as their condition."""
+        """Send the writes as one batch, conditional on the versions that were read."""
         if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
             raise DeadlineExceeded(
                 f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
@@ -308,7 +308,7 @@ class Transaction:
         elif self._state is TransactionState.PREPARING:
             await self.commit()
 
-    # --- its limits ---
+    # --- limits ---
 
     def _require_open(self) -> None:
         """Raise TransactionEnded after the commit or a rollback."""
@@ -322,7 +322,7 @@ class Transaction:
             raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
 
     def _time_left(self) -> float | None:
-        """Return the seconds that the next request may take; None: as long as any call of the client."""
+        """Return the timeout of the next request; None for the client's default."""
         if self._seconds is None:
             return None
         now = asyncio.get_running_loop().time()
@@ -332,5 +332,5 @@ class Transaction:
 
 
 def _too_large(error: LimitExceeded, what: str) -> LimitExceeded:
-    """Return `error`, of `what` if it was of a request: the caller of a transaction knows of none."""
+    """Reword a size error about "a request" to name `what`, because the caller sees no requests."""
     return LimitExceeded(what, error.size, error.limit, error.unit) if error.what == "a request" else error

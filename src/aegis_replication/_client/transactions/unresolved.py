@@ -1,4 +1,4 @@
-"""Unsettled transactions as operators see them: what all shards hold of each, put together."""
+"""List unresolved transactions for operators, by combining the reports of all shards."""
 
 import asyncio
 import time
@@ -45,7 +45,7 @@ async def find_unsettled(
     silent: dict[GroupId, str] = {}
 
     async def ask(shard: GroupId) -> None:
-        """Note what one shard holds, or why it doesn't tell."""
+        """Record one shard's report or error."""
         try:
             body = await groups[shard].ask(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
         except (ShardSplit, PermissionDenied, Unauthenticated):
