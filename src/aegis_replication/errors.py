@@ -22,15 +22,15 @@ def readable(text: str) -> str:
 
 
 _REMEDIES: Final = {
-    errno.ENOSPC: "make room on that disk",
-    getattr(errno, "EDQUOT", errno.ENOSPC): "make room, or have the quota raised",
+    errno.ENOSPC: "free space on that disk",
+    getattr(errno, "EDQUOT", errno.ENOSPC): "free space, or raise the quota",
     errno.EROFS: "mount its file system for writing, or name another place",
 }
 
 
 def cure_of(error: OSError) -> str:
     """Return advice for the operator about the file system error `error`."""
-    return _REMEDIES.get(error.errno or 0, "check the path and its rights")
+    return _REMEDIES.get(error.errno or 0, "check the path and its permissions")
 
 
 class AegisError(Exception):
@@ -132,7 +132,7 @@ class Conflict(Retryable):
     """
 
     def __init__(self, key: bytes) -> None:
-        super().__init__(f"key {key[:60]!r} was changed by somebody else since this transaction read it: run it again")
+        super().__init__(f"key {key[:60]!r} was changed by another writer since this transaction read it: run it again")
         self.key = key
 
 
@@ -228,9 +228,9 @@ class NotEverywhere(AegisError):
     def __init__(self, what: str, missing: tuple[str, ...], why: str, *, is_read: bool = False) -> None:
         who = ", ".join(missing) or "who else shows it is unknown"
         if is_read:
-            text = f"not every voter shows the answer yet: {who} ({why}): read with the level 'quorum' instead"
+            text = f"not every voter has caught up yet: {who} ({why}): read with the level 'quorum' instead"
         else:
-            text = f"done by a majority, and not shown by every voter yet: {who} ({why}): it reaches them by itself"
+            text = f"committed by a majority, but not yet applied by every voter: {who} ({why}): replication continues"
         super().__init__(f"{what}: {text}")
         self.what, self.missing, self.why = what, missing, why
 
@@ -243,7 +243,7 @@ class NotEnoughNodes(NotEverywhere):
 
     def __init__(self, what: str, level: str, missing: tuple[str, ...], why: str, *, is_read: bool) -> None:
         super().__init__(what, missing, why)
-        remedy = "read with the level 'one' instead" if is_read else "the change stands, and reaches them by itself"
+        remedy = "read with the level 'one' instead" if is_read else "the change stands, and replication continues"
         self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {remedy}",)
 
 

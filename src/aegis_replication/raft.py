@@ -293,7 +293,7 @@ def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -
     """Return the value to send for a command or query, and the function that decodes its result."""
     if isinstance(asked, msgspec.Struct):
         if args or kwargs:
-            raise InvalidArgument(f"{describe(asked)} beside arguments: they belong into it")
+            raise InvalidArgument(f"{describe(asked)} takes no extra arguments: pass them to its constructor")
         if isinstance(asked, Command | Query):
             return _with_bytes(asked), lambda body: decode_result(type(asked), body)
         return asked, msgspec.msgpack.decode

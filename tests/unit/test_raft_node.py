@@ -211,7 +211,7 @@ async def test_who_waits_when_the_node_stops_is_told() -> None:
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
-        ((Put(b"k", b"v"), 1), InvalidArgument, "they belong into it"),
+        ((Put(b"k", b"v"), 1), InvalidArgument, "pass them to its constructor"),
         ((b"v",), InvalidArgument, "is not a command: .* such as Put"),
         ((Counter.current,), InvalidArgument, "is a @query"),
         ((Counter.add,), InvalidArgument, "missing a required argument"),

@@ -73,7 +73,7 @@ class ClusterShards:
         def is_gone(overview: ShardOverview) -> bool:
             """Whether the node has been removed."""
             if (state := state_of(overview, request.node)) in HOLDING:
-                raise ChangeRefused(f"{node} is {state} again: somebody has called its decommission off")
+                raise ChangeRefused(f"{node} is {state} again: its decommission was cancelled")
             return state is None
 
         return await self._submit(request, is_gone if wait and not dry_run else None, on_progress, timeout)
@@ -195,7 +195,7 @@ class ClusterShards:
         def leads_none(overview: ShardOverview) -> bool:
             """Whether each shard on the node has another leader, which won't hand it back."""
             if state_of(overview, node) == "up":
-                raise ChangeRefused(f"{node} is up again: somebody has called its drain off")
+                raise ChangeRefused(f"{node} is up again: its drain was cancelled")
             rows = [row for row in overview.shards if node in row.copies or node == row.leader]
             return all(row.leader not in (None, node) and node not in row.voters[:1] for row in rows)
 
@@ -219,7 +219,7 @@ class ClusterShards:
             try:
                 overview = await self.shards(timeout=seconds_until(deadline))
             except (Unavailable, DeadlineExceeded) as error:  # Unavailable would say that the request had no effect
-                raise _unfinished(overview, f"no news of the moves ({error})") from None
+                raise _unfinished(overview, f"can't query the moves ({error})") from None
         return overview
 
 
@@ -241,4 +241,4 @@ def _is_at_rest(overview: ShardOverview) -> bool:
 def _unfinished(overview: ShardOverview, why: str) -> DeadlineExceeded:
     """Return the error of a call that has stopped waiting for moves."""
     facts = "; ".join([f"moves under way: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
-    return DeadlineExceeded(f"{why}; {facts}. The cluster goes on by itself: repeat the call, or see `aegis status`")
+    return DeadlineExceeded(f"{why}; {facts}. The moves continue: repeat the call, or see `aegis status`")

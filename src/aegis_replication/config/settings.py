@@ -84,17 +84,17 @@ class NodeSection(_Section, frozen=True):
     zone: Annotated[
         str, _about("replicas of a shard are spread over zones, such as racks", max_length=LABEL_CHARACTERS_MAX)
     ] = ""
-    learner: Annotated[bool, _about("join as a learner, for good, and not as a voter")] = False
+    learner: Annotated[bool, _about("join as a permanent learner instead of a voter")] = False
     loop: Annotated[
         Literal["auto", "uvloop", "asyncio"], _about("the event loop; auto: uvloop where it is installed")
     ] = "auto"
-    log_level: Annotated[Literal["debug", "info", "warning", "error"], _about("how much to tell on standard error")] = (
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], _about("minimum level logged to stderr")] = (
         "info"
     )
     log_format: Annotated[Literal["text", "json"], _about("log lines for people, or one JSON object a line")] = "text"
     tls: Annotated[
         Literal["auto", "off", "prefer", "require"],
-        _about("prefer takes plain connections too; auto: require if there is a tls_cert"),
+        _about("prefer also accepts plain connections; auto: require if there is a tls_cert"),
     ] = "auto"
     tls_cert: Annotated[str, _about("this node's certificate", examples=["'certs/n1.crt'"])] = ""
     tls_key: Annotated[str, _about("its private key; empty: the .key file beside tls_cert")] = ""
@@ -102,7 +102,7 @@ class NodeSection(_Section, frozen=True):
     tls_client_cert: Annotated[
         Literal["require", "optional"], _about("whether clients must show a certificate; optional is for tokens")
     ] = "require"
-    tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the oldest version of TLS that is spoken")] = "1.3"
+    tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the minimum TLS version")] = "1.3"
     join_token_file: Annotated[str, _about("holds an admin's token, to join a cluster with users without TLS")] = ""
     rescue_token_file: Annotated[str, _about("holds a token that counts as an admin's, when all others are lost")] = ""
     insecure: Annotated[bool, _about("allow other than loopback addresses although TLS isn't required")] = False
@@ -114,7 +114,7 @@ class ReplicationSection(_Section, frozen=True):
     replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=FACTOR_MAX)] = 3
     consistency_level: Annotated[
         Literal["one", "quorum", "all"],
-        _about("of clients that name none: which state reads show, and who must have a write"),
+        _about("the default consistency level of reads and writes"),
     ] = "quorum"
 
 
@@ -137,7 +137,7 @@ RaftSection: Final[Any] = msgspec.defstruct(
 class ShardingSection(_Section, frozen=True):
     """[sharding]: how data is spread. Any of its keys makes a new cluster a sharded one."""
 
-    strategy: Annotated[Literal["hash", "range"], _about("how keys find their shard")] = "hash"
+    strategy: Annotated[Literal["hash", "range"], _about("how keys map to shards")] = "hash"
     shard_count: Annotated[
         int, _unit("shards", "shards of a new cluster; it has none unless a key of [sharding] is set", ge=1, le=65_536)
     ] = 16
@@ -146,7 +146,7 @@ class ShardingSection(_Section, frozen=True):
         int,
         _unit(
             "ms",
-            "silence after which a node's replicas are made anew elsewhere",
+            "silence after which a node's replicas are recreated elsewhere",
             ge=REPLACE_AFTER_MS_MIN,
             le=REPLACE_AFTER_MS_MAX,
         ),
@@ -169,7 +169,7 @@ class LimitsSection(_Section, frozen=True):
 
     value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=VALUE_BYTES_MAX)] = 1024 * 1024
     connections: Annotated[
-        int, _unit("connections", "of all clients; fewer if open files are short", ge=1, le=1_000_000)
+        int, _unit("connections", "of all clients; capped by the open file limit", ge=1, le=1_000_000)
     ] = 8192
     connections_per_address: Annotated[
         int, _unit("connections", "of clients from one IP address", ge=1, le=1_000_000)

@@ -264,7 +264,7 @@ def test_each_kind_of_error_has_its_exit_code(error, code):
         (
             FileNotFoundError(2, "No such file", "a.jsonl"),
             1,
-            "aegis: a.jsonl: No such file: check the path and its rights",
+            "aegis: a.jsonl: No such file: check the path and its permissions",
         ),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, BaseException) else "",

@@ -72,7 +72,7 @@ async def test_a_node_is_drained_resumed_and_decommissioned(local: LocalCluster,
     leaving = asyncio.create_task(cluster.decommission(node))
     await asyncio.sleep(0.1)
     await cluster.resume(node)
-    with pytest.raises(ChangeRefused, match="called its decommission off"):
+    with pytest.raises(ChangeRefused, match="decommission was cancelled"):
         await leaving
 
     left = await cluster.decommission(node)
@@ -89,7 +89,7 @@ async def test_a_lost_node_and_the_repair_of_its_shards_are_told(local: LocalClu
         await local.kill("n1")
         await asyncio.sleep(3.0)
         stats = await cluster.stats()
-        with pytest.raises(DeadlineExceeded, match=r"n1 is silent.*goes on by itself"):
+        with pytest.raises(DeadlineExceeded, match=r"n1 is silent.*moves continue"):
             await cluster.rebalance(timeout=0.5)
         await cluster.set_policy(replace_after=1.0)
         await cluster.wait_at_rest()

@@ -266,8 +266,8 @@ def test_what_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
     ("number", "cure"),
     [
         (errno.EROFS, "mount its file system for writing, or name another place"),
-        (errno.ENOSPC, "make room on that disk"),
-        (errno.EACCES, "check the path and its rights"),
+        (errno.ENOSPC, "free space on that disk"),
+        (errno.EACCES, "check the path and its permissions"),
     ],
 )
 def test_a_directory_that_the_system_refuses_is_told_with_the_cure(number: int, cure: str) -> None:

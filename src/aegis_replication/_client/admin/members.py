@@ -88,7 +88,7 @@ class MembersClient:
 
             await db.add_node("n4", "10.0.0.4:7481")  # where the other nodes connect to it
 
-        The node first copies the log as a learner, and becomes a voter automatically when it has caught up. Start it before
+        The node first copies the log as a learner, and is promoted automatically once it has caught up. Start it before
         or after this call, without `--peers`: with `--join`, or by `open(joins=True)`.
 
         * `voter=False`: the node stays a learner, which replicates all data but doesn't vote.
@@ -239,7 +239,7 @@ class MembersClient:
                     )
                 raise DeadlineExceeded(
                     f"{begun} and still catches up: it has {row.match_index:,} entries and lacks {row.lag_entries:,}. "
-                    "It goes on by itself: repeat the call to wait for it, or see `aegis status`"
+                    "Replication continues: repeat the call to wait for it, or see `aegis status`"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
             try:

@@ -363,7 +363,7 @@ class Exchange:
                 link.asked_at = now
                 link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
         elif now - link.asked_at >= LOST_SECONDS:
-            self.links.drop(link, f"{link.address} gave no sign of life for {now - link.heard_at:.1f} s")
+            self.links.drop(link, f"{link.address} has been unresponsive for {now - link.heard_at:.1f} s")
 
     # --- shutdown ---
 

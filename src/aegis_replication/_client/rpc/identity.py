@@ -10,23 +10,27 @@ class ClusterIdentity:
     The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none.
     """
 
-    __slots__ = ("_name", "is_sharded", "origin")
+    __slots__ = ("_name", "is_sharded", "cluster_id")
 
     def __init__(self) -> None:
         self._name: str | None = None
         self.is_sharded: bool | None = None  # None: no node has answered yet
-        self.origin = 0  # 0: not known yet
+        self.cluster_id = 0  # 0: not known yet
 
-    def check(self, address: str, hello: Hello, origin: int) -> None:
+    def check(self, address: str, hello: Hello, cluster_id: int) -> None:
         """Raise Refused if the node at `address` belongs to another cluster; otherwise pin what the node reports."""
         if self._name not in (None, hello.cluster):
             other = f"the cluster {hello.cluster!r}, not to {self._name!r}"
         elif self.is_sharded not in (None, hello.is_sharded):
             other = f"a cluster {'with' if hello.is_sharded else 'without'} shards"
-        elif origin and self.origin not in (0, origin):
+        elif cluster_id and self.cluster_id not in (0, cluster_id):
             other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"
         else:
-            self._name, self.is_sharded, self.origin = hello.cluster, hello.is_sharded, self.origin or origin
+            self._name, self.is_sharded, self.cluster_id = (
+                hello.cluster,
+                hello.is_sharded,
+                self.cluster_id or cluster_id,
+            )
             return
         raise Refused(
             f"{address} belongs to {other}, unlike the first node that this client reached: check the addresses, and "

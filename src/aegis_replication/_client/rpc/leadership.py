@@ -84,9 +84,7 @@ class Leadership:
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Record the leader hint in `body`, a NOT_LEADER reply."""
         leader, address = named_leader(body)
-        self.last_error = f"{link.address} doesn't lead" + (
-            f", {leader} does" if leader else ", and knows nobody who does"
-        )
+        self.last_error = f"{link.address} doesn't lead" + (f", {leader} does" if leader else ", and knows no leader")
         if address and address != link.address and self.leader in (None, link):
             self._hint = address
 

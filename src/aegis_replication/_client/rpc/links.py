@@ -40,14 +40,14 @@ class Connector(NamedTuple):
 class Link:
     """One connection to a node, with its keepalive state."""
 
-    __slots__ = ("address", "asked_at", "connection", "heard_at", "is_unverified", "origin", "setup_seconds")
+    __slots__ = ("address", "asked_at", "connection", "heard_at", "is_unverified", "cluster_id", "setup_seconds")
 
     def __init__(self, address: str, now: float) -> None:
         self.address = address
         self.connection: ClientConnection
         self.heard_at = now  # when the last packet came
         self.asked_at: float | None = None  # when a keepalive was sent; None: not since `heard_at`
-        self.origin = 0  # of the node's cluster; 0: not reported
+        self.cluster_id = 0  # 0: not reported
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
 
@@ -140,7 +140,7 @@ class Links:
                 on_replies=partial(self._on_replies, link),
                 on_lost=partial(self._on_lost, link),
             )
-        link.origin = link.origin or link.connection.hello.origin
+        link.cluster_id = link.cluster_id or link.connection.hello.origin
         try:
             self._check_open()
             self._verify(link)
@@ -170,17 +170,19 @@ class Links:
         """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""
         hello = link.connection.hello
         try:
-            self._identity.check(link.address, hello, link.origin)
+            self._identity.check(link.address, hello, link.cluster_id)
         except Refused as error:
             self._mismatch = str(error)
             raise
-        link.is_unverified = bool(self._identity.origin and not link.origin and hello.features & wire.REPORTS_ORIGIN)
+        link.is_unverified = bool(
+            self._identity.cluster_id and not link.cluster_id and hello.features & wire.REPORTS_ORIGIN
+        )
         if not link.is_unverified:
             self._mismatch = ""
 
     def on_origin_notice(self, link: Link, body: bytes) -> None:
         """Record a cluster id that was reported after the handshake, and drop `link` if the id doesn't match."""
-        link.origin = int.from_bytes(body, "little")
+        link.cluster_id = int.from_bytes(body, "little")
         if self.has(link):  # otherwise `_dial` is about to verify it
             try:
                 self._verify(link)

@@ -47,7 +47,7 @@ async def test_a_write_that_is_not_everywhere_stands(aegis_cluster: LocalCluster
     gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
     await aegis_cluster.kill(gone)
 
-    with pytest.raises(NotEverywhere, match="done by a majority") as caught:
+    with pytest.raises(NotEverywhere, match="committed by a majority") as caught:
         await db.put("k", "new", consistency="all", timeout=1.0)
     found = await db.get("k")
 
@@ -66,7 +66,7 @@ async def test_a_read_that_is_not_everywhere_says_how_to_read_all_the_same(aegis
         await db.get("k", consistency="all", timeout=1.0)
 
     assert caught.value.missing == (gone,)
-    assert str(caught.value).startswith(f"get b'k': not every voter shows the answer yet: {gone} (no answer")
+    assert str(caught.value).startswith(f"get b'k': not every voter has caught up yet: {gone} (no answer")
     assert str(caught.value).endswith("read with the level 'quorum' instead")
 
 

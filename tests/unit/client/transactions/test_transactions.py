@@ -313,7 +313,7 @@ def test_a_commit_that_is_not_everywhere_speaks_of_the_transaction() -> None:
         tx = db.transaction(timeout=1.0)
         await tx.put("a", "1")
 
-        with pytest.raises(NotEverywhere, match=r"^the transaction's commit: done by a majority"):
+        with pytest.raises(NotEverywhere, match=r"^the transaction's commit: committed by a majority"):
             await tx.commit()
 
         assert tx.state is TransactionState.COMMITTED

@@ -90,4 +90,4 @@ def test_output_that_finds_no_room_is_told_once_and_as_an_error() -> None:
         )
 
     assert ran.returncode == 1
-    assert ran.stderr == "aegis: standard output: No space left on device: make room on that disk\n"
+    assert ran.stderr == "aegis: standard output: No space left on device: free space on that disk\n"
