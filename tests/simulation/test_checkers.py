@@ -29,7 +29,7 @@ from aegis_replication.log import (
     make_entry,
 )
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
-from aegis_replication.simulation.checkers.backpressure import PressureChecker
+from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 from aegis_replication.simulation.checkers.linearizability import FOREVER, Operation
 from aegis_replication.simulation.checkers.machines import MachineChecker
@@ -209,7 +209,7 @@ def leader_with(*commands: bytes) -> Any:
 
 
 def test_a_leader_that_holds_more_than_it_was_told_to_is_caught_unless_it_is_one_command() -> None:
-    checker = PressureChecker()
+    checker = BackpressureChecker()
     checker.on_turn("a", leader_with())
 
     checker.on_turn("a", leader_with(b"x" * 3000))

@@ -15,7 +15,7 @@ from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, SimulatedDisk
 from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
-from aegis_replication.simulation.operator import Question, Task, Wish
+from aegis_replication.simulation.operator import RawRequest, Task, Wish
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
@@ -84,9 +84,9 @@ class Clerk:
             self._ask(b"")
 
     def _ask(self, body: bytes) -> None:
-        self._operator.do(Task([Question(wire.BACKUP, body)], self._on_answer, must=False))
+        self._operator.do(Task([RawRequest(wire.BACKUP, body)], self._on_answer, must=False))
 
-    def _on_answer(self, question: Question, done: bool) -> None:
+    def _on_answer(self, question: RawRequest, done: bool) -> None:
         if done and not question.body:
             snapshot = EntryId(*self._operator.answer)
             self._check(snapshot)
@@ -150,11 +150,11 @@ def begin_anew(cluster: Cluster, clerk: Clerk, workload: Workload, random: Rando
     _check_state(cluster, workload, clerk.newest)
     lifts.check_next_version(cluster, issued)
     second = cluster.add_node()
-    wishes: list[Wish] = [Question(wire.COMMAND, command) for command in answered]
-    wishes.append(AddLearner(second.node, second.introduction.peer_address, promote=True))
+    requests: list[Wish] = [RawRequest(wire.COMMAND, command) for command in answered]
+    requests.append(AddLearner(second.node, second.introduction.peer_address, promote=True))
     operator = cluster.add_operator()
-    for wish in wishes:
-        operator.do(Task([wish], lambda wish, done: None, must=False))
+    for request in requests:
+        operator.do(Task([request], lambda request, done: None, must=False))
     cluster.wait_until(lambda: operator.is_idle, "end of what was asked of the new cluster", within_ms=60_000.0)
     cluster.recover()
     voters = cluster.hosts[first].replica(GROUP).raft.configuration.voters

@@ -65,7 +65,9 @@ class Rot:
                 continue
             if wanted not in entries or self._random.random() < 0.3:
                 wanted = self._random.choice(sorted(entries)[-20:])
-            self._spoil(host, entries, {wanted, *self._random.choices(sorted(entries), k=self._random.choice((0, 2)))})
+            self._corrupt(
+                host, entries, {wanted, *self._random.choices(sorted(entries), k=self._random.choice((0, 2)))}
+            )
         struck = len(self.struck)
         self._cluster.faults["rot_one"] += struck == 1
         self._cluster.faults["rot_two"] += struck == 2
@@ -74,7 +76,7 @@ class Rot:
         """Crash a node and flip one or many bits in each of its snapshots."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         host = random.choice(up) if up else None
-        if host is None or not self._is_state_sent or not self._may_strike([host]) or not _snapshots(host):
+        if host is None or not self._is_state_sent or not self._may_corrupt([host]) or not _snapshots(host):
             return
         self._cluster.crash(host.node, losing=random.choice(("nothing", "some", "unsynced")))
         self.struck.add(host.node)
@@ -94,13 +96,13 @@ class Rot:
         """Corrupt uncommitted entries of `host`. Other nodes may hold different entries at those indexes."""
         if not is_wanted and self._random.random() < 0.2:
             return
-        if not host.is_up or not self._may_strike([host]):
+        if not host.is_up or not self._may_corrupt([host]):
             return
         for group, replica in host.engine.replicas.items():
             committed = replica.raft.log.committed
             entries = {index: at for index, at in self._entries(host, group).items() if index > committed}
             if entries:
-                self._spoil(host, entries, {*self._random.choices(sorted(entries), k=2)})
+                self._corrupt(host, entries, {*self._random.choices(sorted(entries), k=2)})
                 self._cluster.faults["rot_tail"] += 1
                 return
 
@@ -119,9 +121,9 @@ class Rot:
         """Draw `count` running hosts. Return an empty list if corrupting their disks isn't safe now."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         hosts = self._random.sample(up, min(count, len(up)))
-        return hosts if self._may_strike(hosts) else []
+        return hosts if self._may_corrupt(hosts) else []
 
-    def _may_strike(self, hosts: Sequence[Host]) -> bool:
+    def _may_corrupt(self, hosts: Sequence[Host]) -> bool:
         """Return whether the other nodes could elect a leader and repair `hosts` in every group."""
         if not hosts or not self.is_free:
             return False
@@ -172,7 +174,7 @@ class Rot:
                 found[index] = (path, offset, length)
         return found
 
-    def _spoil(self, host: Host, entries: dict[LogIndex, tuple[str, int, int]], indexes: set[LogIndex]) -> None:
+    def _corrupt(self, host: Host, entries: dict[LogIndex, tuple[str, int, int]], indexes: set[LogIndex]) -> None:
         self._crash(host)
         self.struck.add(host.node)
         for index in sorted(indexes):

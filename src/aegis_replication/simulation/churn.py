@@ -180,7 +180,7 @@ class Churn:
     def settle(self) -> None:
         """Cancel all requests except those that repair a wiped node."""
         self._is_over = True
-        self._operator.forget_what_may()
+        self._operator.cancel_optional()
 
     @property
     def is_settled(self) -> bool:

@@ -96,13 +96,13 @@ class ClockFaults:
 
     def drift(self) -> None:
         """Change the rate of one node's clock."""
-        if host := self._somebody():
+        if host := self._draw_host():
             host.own_clock.set_rate(self._random.uniform(1.0 - self._error, 1.0 + self._error))
             self._cluster.faults["clock_drift"] += 1
 
     def stall(self) -> None:
         """Stall a process in the middle of a turn, often for longer than the election timeout."""
-        if host := self._somebody():
+        if host := self._draw_host():
             self._cluster.faults["process_stalled"] += 1
             host.stall_ms = host.settings.config.election_timeout_max_ms * self._random.choice((0.5, 1.5, 3.0, 8.0))
 
@@ -164,12 +164,12 @@ class ClockFaults:
         host = self._leading()
         if host is None or len(self._cluster.nodes) < 3:
             return
-        operator = self._asked_operator()
+        operator = self._get_operator()
         if operator.is_idle:
             operator.do(Task([Transfer(None)], lambda request, done: None, must=False))
             self._deafen_when_sent(host, 200)
 
-    def _deafen_when_sent(self, host: Host, patience_ms: int) -> None:
+    def _deafen_when_sent(self, host: Host, remaining_ms: int) -> None:
         roles = [replica.raft.current_role for replica in host.engine.replicas.values()] if host.is_up else []
         if any(
             isinstance(role, Leader) and role.leadership_transfer is not None and role.leadership_transfer.is_sent
@@ -182,8 +182,8 @@ class ClockFaults:
                 self._later(self._random.uniform(0.0, timeout_ms), self._press, host)
             self._later(2.0 * timeout_ms, self._cluster.network.heal)
             self._cluster.faults["deaf_handover"] += 1
-        elif roles and patience_ms > 0:
-            self._later(1.0, self._deafen_when_sent, host, patience_ms - 1)
+        elif roles and remaining_ms > 0:
+            self._later(1.0, self._deafen_when_sent, host, remaining_ms - 1)
 
     def forget(self) -> None:
         """Leave a leader a bare majority and restart its followers, so that they forget having heard from it.
@@ -249,11 +249,11 @@ class ClockFaults:
 
     def switch_lease(self) -> None:
         """Have an operator enable or disable leases."""
-        operator = self._asked_operator()
+        operator = self._get_operator()
         if operator.is_idle:
             operator.do(Task([SetLease(self._random.random() < 0.75)], self._on_switched, must=False))
 
-    def _asked_operator(self) -> Operator:
+    def _get_operator(self) -> Operator:
         if self._operator is None:
             self._operator = self._cluster.add_operator()
         return self._operator
@@ -268,11 +268,11 @@ class ClockFaults:
         if self.is_quiet:
             self._quiet(False)
         if self._operator is not None:
-            self._operator.forget_what_may()
+            self._operator.cancel_optional()
         for host in self._cluster.hosts.values():
             host.stall_ms = 0.0
 
-    def _somebody(self) -> Host | None:
+    def _draw_host(self) -> Host | None:
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         leading = self._leading()
         return leading if leading is not None and self._random.random() < 0.6 else self._random.choice(up or [None])

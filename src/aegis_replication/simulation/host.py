@@ -77,7 +77,7 @@ class Host:
         "stall_ms",
         "state",
         "storage",
-        "told_introduction",
+        "announced_peer_info",
         "trace",
         "watcher",
     )
@@ -126,7 +126,7 @@ class Host:
         self.flushes = 0
         self.connections: dict[NodeId, ProcessId] = {}  # by peer: the process that it is connected with
         self.peers: dict[NodeId, str] = {}  # the nodes that its engine wants connections with
-        self.told_introduction = PeerInfo()  # what its engine wants handshakes to say
+        self.announced_peer_info = PeerInfo()  # what its engine wants handshakes to say
         self._had_log = False  # what handshakes say of the log while the node is down
         self._random: Random = clock.random(f"node {node}")
         self._turn: Turn
@@ -195,7 +195,7 @@ class Host:
         self._held_snapshots = {}
         self._busy_until_ms = self._turn_at_ms = 0.0
         self.disk.spent_ms = 0.0
-        self.peers, self.connections, self.told_introduction = {}, {}, self.engine.introduction
+        self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.introduction
         self.flushes = 0
         self._schedule_turn(self.clock.now_ms)
 
@@ -232,7 +232,7 @@ class Host:
     def introduction(self) -> PeerInfo:
         """The peer info that the node sends in a handshake. While it isn't up, members and cluster id are absent."""
         if self.is_up:
-            return self.told_introduction
+            return self.announced_peer_info
         config = self.settings.config
         return PeerInfo(
             self.incarnation,

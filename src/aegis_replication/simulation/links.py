@@ -48,13 +48,13 @@ class LinkFaults:
         self._random.shuffle(nodes)
         cut = self._random.randint(1, max(1, len(nodes) - 1))
         self._cluster.partition(nodes[:cut], nodes[cut:])
-        self._later(2.0 * self._some_ms(), self._mend_all)
+        self._later(2.0 * self._some_ms(), self._heal_all)
 
     def isolate(self) -> None:
         """Cut all links between one node and its peers."""
         if host := self._victim():
             self._cluster.isolate(host.node)
-            self._later(2.0 * self._some_ms(), self._mend_all)
+            self._later(2.0 * self._some_ms(), self._heal_all)
 
     def lonely_leader(self) -> None:
         """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
@@ -74,13 +74,13 @@ class LinkFaults:
                 host.disk.speed = DiskSpeed(self._timeout_ms * (1.0 + 5.0 * self._random.random()))
                 self._later(10.0 * self._timeout_ms, self._quick_disk, host)
             self._later(self._timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
-            self._later(self._timeout_ms * (3.0 + 5.0 * self._random.random()), self._mend_all)
+            self._later(self._timeout_ms * (3.0 + 5.0 * self._random.random()), self._heal_all)
 
     def _press(self, host: Host) -> None:
         for client in self._clients():
             client.press(host.node, self._random.randint(1, 3))
 
-    def _mend_all(self) -> None:
+    def _heal_all(self) -> None:
         self._cluster.network.heal()
 
     def one_way(self) -> None:
@@ -94,7 +94,7 @@ class LinkFaults:
                 self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
             if not is_mute:
                 self._press(host)  # only a later leader can commit these requests
-            self._later(2.0 * self._some_ms(), self._mend_all)
+            self._later(2.0 * self._some_ms(), self._heal_all)
 
     def ring(self) -> None:
         """Connect each node only to its two neighbours, so that no node reaches all others."""
@@ -104,7 +104,7 @@ class LinkFaults:
             for position, node in enumerate(nodes):
                 for step in range(2, len(nodes) - 1):
                     self._cluster.network.cut(node, nodes[(position + step) % len(nodes)], kind="partition_ring")
-            self._later(2.0 * self._some_ms(), self._mend_all)
+            self._later(2.0 * self._some_ms(), self._heal_all)
 
     def flap(self) -> None:
         """Cut and restore one link repeatedly."""
@@ -122,7 +122,7 @@ class LinkFaults:
         if left > 1:
             self._later(self._some_ms() / 3.0, self._toggle, one, other, left - 1)
         else:
-            self._mend_all()
+            self._heal_all()
 
     def slow_link(self) -> None:
         """Add latency to one link in one direction."""
@@ -141,9 +141,9 @@ class LinkFaults:
             duplicate=self._random.choice((0.0, 0.2, 0.5)),
             straggle=self._random.choice((0.0, 0.1, 0.3)),
         )
-        self._later(self._some_ms() * 2.0, self._calm_down)
+        self._later(self._some_ms() * 2.0, self._end_storm)
 
-    def _calm_down(self) -> None:
+    def _end_storm(self) -> None:
         self._cluster.network.weather = self._plan.weather
 
     def _quick_disk(self, host: Host) -> None:

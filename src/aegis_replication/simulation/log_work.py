@@ -107,9 +107,9 @@ class LogWork:
         handles, position = host.storage.begin_flush()
         begun = [host.disk.begin_sync(handle) for handle in handles]
         flush_ms = host.disk.speed.flush_ms(host.disk.random)
-        host.clock.after(flush_ms, self._when_free, host.life, self._end_flush_aside, begun, position)
+        host.clock.after(flush_ms, self._when_free, host.life, self._end_background_flush, begun, position)
 
-    def _end_flush_aside(self, begun: list[tuple[int, int]], position: int) -> None:
+    def _end_background_flush(self, begun: list[tuple[int, int]], position: int) -> None:
         """Report the writes of a completed background flush, and start the next flush if more writes wait."""
         host = self._host
         try:

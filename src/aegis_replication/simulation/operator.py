@@ -13,21 +13,21 @@ from aegis_replication._core.protocol.admin import AdminRequest, encode_admin
 from aegis_replication.simulation.clock import Clock
 
 ATTEMPT_MS = 400.0
-PATIENCE_MS = 3_000.0
+TIMEOUT_MS = 3_000.0
 
 _FINAL = frozenset((wire.INVALID, wire.SESSION_EXPIRED, wire.NOT_AN_INTEGER, wire.FAILED))
 
 _decode = msgspec.msgpack.Decoder().decode
 
 
-class Question(NamedTuple):
+class RawRequest(NamedTuple):
     """An encoded request of any kind other than ADMIN."""
 
     kind: int
     body: bytes
 
 
-Wish: TypeAlias = AdminRequest | Question
+Wish: TypeAlias = AdminRequest | RawRequest
 
 
 class Task:
@@ -76,7 +76,7 @@ class Operator:
         if len(self.tasks) == 1:
             self._begin()
 
-    def forget_what_may(self) -> None:
+    def cancel_optional(self) -> None:
         """Cancel all tasks that don't have `must` set."""
         self.tasks = deque(task for task in self.tasks if task.must)
         self._turn += 1
@@ -89,14 +89,14 @@ class Operator:
 
     def _attempt(self) -> None:
         task = self.tasks[0]
-        if not task.must and self._clock.now_ms - task.begun_ms > PATIENCE_MS:
+        if not task.must and self._clock.now_ms - task.begun_ms > TIMEOUT_MS:
             self._finish(done=False)
             return
         self._turn += 1
         if self.target is None:
             self.target = self._random.choice(self._nodes())
         wish = task.requests[0]
-        kind, body = wish if isinstance(wish, Question) else (wire.ADMIN, encode_admin(wish))
+        kind, body = wish if isinstance(wish, RawRequest) else (wire.ADMIN, encode_admin(wish))
         self._send(self.site, self.target, wire.encode_request(kind, self.group, self._turn, body))
         self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._turn)
 

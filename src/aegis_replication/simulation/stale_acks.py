@@ -41,16 +41,18 @@ class Echoes:
             return
         leader = leading[0]
         term, timeout_ms = leader.replica(GROUP).raft.term, leader.settings.config.election_timeout_max_ms
-        friend, *others = self._random.sample([name for name in cluster.nodes if name != leader.node], 4)
+        follower, *others = self._random.sample([name for name in cluster.nodes if name != leader.node], 4)
         self.is_under_way, self._kept = True, []
-        cluster.network.keep(friend, leader.node, self._kept)
-        cluster.partition([leader.node, friend], others)
+        cluster.network.keep(follower, leader.node, self._kept)
+        cluster.partition([leader.node, follower], others)
         for number in range(15):
             self._later(4.0 * number, self._press, leader)
         self._later(64.0, self._quiet, True)
         self._later(64.0 + 3.0 * timeout_ms, cluster.heal)
         self._later(64.0 + 5.0 * timeout_ms, self._ask_to_lead, leader)
-        self._later(64.0 + 5.0 * timeout_ms, self._repeat_when_leading, leader, friend, others, term, 8.0 * timeout_ms)
+        self._later(
+            64.0 + 5.0 * timeout_ms, self._repeat_when_leading, leader, follower, others, term, 8.0 * timeout_ms
+        )
 
     def _ask_to_lead(self, leader: Host) -> None:
         if self._operator is None:
@@ -61,26 +63,28 @@ class Echoes:
     def _on_transferred(self, request: AdminRequest, done: bool) -> None:
         """Ignore the outcome; `_repeat_when_leading` polls the node's role."""
 
-    def _repeat_when_leading(self, leader: Host, friend: str, others: list[str], term: int, patience_ms: float) -> None:
+    def _repeat_when_leading(
+        self, leader: Host, follower: str, others: list[str], term: int, remaining_ms: float
+    ) -> None:
         cluster = self._cluster
         is_leading = leader.is_up and leader.replica(GROUP).raft.is_leader and leader.replica(GROUP).raft.term > term
-        if not is_leading and patience_ms > 0:
-            self._later(0.5, self._repeat_when_leading, leader, friend, others, term, patience_ms - 0.5)
+        if not is_leading and remaining_ms > 0:
+            self._later(0.5, self._repeat_when_leading, leader, follower, others, term, remaining_ms - 0.5)
             return
         timeout_ms = leader.settings.config.election_timeout_min_ms
         if is_leading:  # leave the leader connected to only one peer
-            for other in (friend, *others[1:]):
+            for other in (follower, *others[1:]):
                 cluster.network.split([leader.node], [other])
             self._quiet(False)
             for number in range(12):
                 self._later(4.0 * number, self._press, leader)
-                self._later(4.0 * number + 2.0, self._repeat, leader, friend)
+                self._later(4.0 * number + 2.0, self._repeat, leader, follower)
         self._later(timeout_ms, self._end)
 
-    def _repeat(self, leader: Host, friend: str) -> None:
+    def _repeat(self, leader: Host, follower: str) -> None:
         if leader.is_up:
             for packet in self._kept:
-                leader.receive(friend, packet)
+                leader.receive(follower, packet)
             self._cluster.faults["acknowledgement_echoed"] += len(self._kept)
 
     def _end(self) -> None:
@@ -108,6 +112,6 @@ class Echoes:
         self._agenda.is_over = True
         self._cluster.network.keep_nothing()
         if self._operator is not None:
-            self._operator.forget_what_may()
+            self._operator.cancel_optional()
         if self.is_under_way:
             self._quiet(False)

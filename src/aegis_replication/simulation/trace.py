@@ -21,7 +21,7 @@ class Trace:
     The digest depends only on the seed and the code. Equal digests mean that two runs behaved identically.
     """
 
-    __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_remembered", "_stories")
+    __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_remembered", "_recent")
 
     def __init__(self, clock: Clock, *, remembered: int = 60) -> None:
         self._clock = clock
@@ -30,15 +30,15 @@ class Trace:
         self._listener: Callable[[str], Any] | None = None
         self._from_step = 0
         # The last events of each site as (step, time, what, detail), formatted on demand.
-        self._stories: dict[str, deque[tuple[int, float, str, Any]]] = {}
+        self._recent: dict[str, deque[tuple[int, float, str, Any]]] = {}
 
     def note(self, site: str, what: str, detail: Any = None, *, mark: bytes = b"") -> None:
         """Record that `what` happened at `site`. `mark` represents the detail in the digest."""
         clock = self._clock
         self._digest.update(_MOMENT.pack(clock.now_ms, crc32(mark)) + f"{site} {what}".encode())
-        story = self._stories.get(site)
+        story = self._recent.get(site)
         if story is None:
-            story = self._stories[site] = deque(maxlen=self._remembered)
+            story = self._recent[site] = deque(maxlen=self._remembered)
         story.append((clock.steps, clock.now_ms, what, detail))
         if self._listener is not None and clock.steps >= self._from_step:
             self._listener(_line(clock.now_ms, site, what, detail))
@@ -54,7 +54,7 @@ class Trace:
     def story(self, site: str | None = None, *, last: int = 40) -> list[str]:
         """Return the last events of one site or of all sites, oldest first."""
         chosen: Mapping[str, deque[tuple[int, float, str, Any]]]
-        chosen = self._stories if site is None else {site: self._stories.get(site, deque())}
+        chosen = self._recent if site is None else {site: self._recent.get(site, deque())}
         notes = [(step, now_ms, name, what, of) for name, each in chosen.items() for step, now_ms, what, of in each]
         notes.sort(key=lambda note: note[:2])  # stable: within a step and site they stay in order
         return [_line(now_ms, name, what, of) for _, now_ms, name, what, of in notes[-last:]]

@@ -17,7 +17,7 @@ from aegis_replication.simulation.host import Host
 _META_LENGTH_AT: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
 _DATA_AFTER: Final = 37  # offset of the data, not counting the metadata
 _STEP_MS: Final = 1.0
-_PATIENCE: Final = 1500  # polling steps to wait for a transfer to begin
+_POLLS_MAX: Final = 1500  # polling steps to wait for a transfer to begin
 
 COUNTED: tuple[str, ...] = ("follower_left_behind", "sender_died", "receiver_died", "transfer_cut", "chunk_damaged")
 
@@ -50,18 +50,18 @@ def quick_to_forget(config: RaftConfig, plan: TransferPlan) -> RaftConfig:
 class TransferFaults:
     """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 
-    __slots__ = ("_agenda", "_cluster", "_later", "_of_rot", "_plan", "_random", "_rot")
+    __slots__ = ("_agenda", "_cluster", "_later", "_rot_random", "_plan", "_random", "_rot")
 
     def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: Rot) -> None:
         self._cluster, self._plan, self._random, self._rot = cluster, plan, random, rot
-        self._of_rot = cluster.clock.random("rot in what is sent")
+        self._rot_random = cluster.clock.random("rot in what is sent")
         self._agenda = Agenda(cluster.clock)
         self._later = self._agenda.later
 
     def begin(self) -> None:
         """Start injecting faults, if the plan is active."""
         if self._plan.is_active:
-            self._cluster.network.spoil = self._spoil
+            self._cluster.network.spoil = self._corrupt
             self._next()
             self._rot_next()
 
@@ -75,10 +75,10 @@ class TransferFaults:
 
     def _rot_next(self) -> None:
         """Schedule the corruption of a node's snapshot, which forces a transfer."""
-        self._later(self._of_rot.expovariate(1.0) * 1500.0, self._rot_state)
+        self._later(self._rot_random.expovariate(1.0) * 1500.0, self._rot_state)
 
     def _rot_state(self) -> None:
-        self._rot.rot_state(self._of_rot)
+        self._rot.rot_state(self._rot_random)
         self._rot_next()
 
     def _leave_behind(self) -> None:
@@ -94,40 +94,40 @@ class TransferFaults:
 
     def _bring_back(self, node: NodeId) -> None:
         self._cluster.resume(node)
-        if self._of_rot.random() < 0.6:
-            self._rot.rot_sent(self._of_rot)
-        self._watch(node, _PATIENCE, self._random.choice((1, 1, 200, 500)))
+        if self._rot_random.random() < 0.6:
+            self._rot.rot_sent(self._rot_random)
+        self._watch(node, _POLLS_MAX, self._random.choice((1, 1, 200, 500)))
 
-    def _watch(self, node: NodeId, patience: int, bytes_sent: int) -> None:
+    def _watch(self, node: NodeId, polls_left: int, bytes_sent: int) -> None:
         """Wait until `bytes_sent` bytes of a snapshot have been sent to `node`, then inject a fault."""
         for host in self._cluster.hosts.values():
             replicas = host.engine.replicas.values() if host.is_up else ()
             if any(each.sending.sent_bytes(node) >= bytes_sent for each in replicas):
                 self._cluster.faults["follower_left_behind"] += 1
-                self._strike(host, self._cluster.hosts[node])
+                self._inject(host, self._cluster.hosts[node])
                 self._next()
                 return
-        if patience and self._cluster.hosts[node].is_up:
-            self._later(_STEP_MS, self._watch, node, patience - 1, bytes_sent)
+        if polls_left and self._cluster.hosts[node].is_up:
+            self._later(_STEP_MS, self._watch, node, polls_left - 1, bytes_sent)
         else:
             self._next()
 
-    def _strike(self, sender: Host, receiver: Host) -> None:
+    def _inject(self, sender: Host, receiver: Host) -> None:
         cluster, random = self._cluster, self._random
         what = random.choice(("sender_died", "receiver_died", "transfer_cut"))
         if what == "transfer_cut":
             cluster.network.split([sender.node], [receiver.node])
-            self._later(random.uniform(5.0, 800.0), self._mend, sender.node, receiver.node)
+            self._later(random.uniform(5.0, 800.0), self._heal, sender.node, receiver.node)
         else:
             victim = sender if what == "sender_died" else receiver
             cluster.crash(victim.node, losing=random.choice(("nothing", "some", "unsynced")))
         cluster.faults[what] += 1
 
-    def _mend(self, one: NodeId, other: NodeId) -> None:
+    def _heal(self, one: NodeId, other: NodeId) -> None:
         self._cluster.network.mend(one, other)
         self._cluster.network.mend(other, one)
 
-    def _spoil(self, packet: bytes) -> bytes:
+    def _corrupt(self, packet: bytes) -> bytes:
         """Flip a bit in the data of some chunks. Corruption elsewhere in a packet would be detected at once."""
         if packet[4] != wire.INSTALL_SNAPSHOT or self._random.random() >= self._plan.damaged:
             return packet

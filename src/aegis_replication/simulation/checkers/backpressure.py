@@ -8,29 +8,29 @@ from aegis_replication.log import Kind
 _FRAMES_BYTES = 1024  # allowance for the framing of uncommitted commands
 
 
-class PressureChecker:
+class BackpressureChecker:
     """Bounds each leader's backlog by the configured limit, or by its backlog at election if that is larger.
 
     No-ops, configurations and framing are exempt, because they are never refused. So is a single oversized command when
     nothing else is in flight, which could otherwise never be accepted.
     """
 
-    __slots__ = ("_at_first",)
+    __slots__ = ("_at_election",)
 
     def __init__(self) -> None:
         # By leader: its term, and its uncommitted and unapplied bytes at election.
-        self._at_first: dict[NodeId, tuple[Term, int, int]] = {}
+        self._at_election: dict[NodeId, tuple[Term, int, int]] = {}
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
         """Check a leader's uncommitted and unapplied bytes after a turn."""
         raft, log = replica.raft, replica.raft.log
         if not raft.is_leader:
-            self._at_first.pop(node, None)
+            self._at_election.pop(node, None)
             return
         unapplied = log.bytes_between(replica.applied, log.committed)
-        at_first = self._at_first.get(node)
+        at_first = self._at_election.get(node)
         if at_first is None or at_first[0] != raft.term:
-            at_first = self._at_first[node] = (raft.term, _taken(replica)[0], unapplied)
+            at_first = self._at_election[node] = (raft.term, _taken(replica)[0], unapplied)
         _, tail_bytes, unapplied_bytes = at_first
         most = max(raft.config.max_uncommitted_bytes, tail_bytes) + _FRAMES_BYTES
         # Scan the tail only if its size with framing exceeds the limit, which is rare.
@@ -38,14 +38,14 @@ class PressureChecker:
         if taken > most and commands > 1:
             raise InvariantBroken(
                 "a leader holds what it has room for",
-                f"{node} has taken {taken:,} bytes of commands that no majority has, {most:,} are the most",
+                f"{node} has taken {taken:,} bytes of commands that no majority has, the limit is {most:,}",
             )
         # A whole tail may commit at once, in addition to the entries being applied.
         most = max(raft.config.max_unapplied_bytes, unapplied_bytes) + 2 * most
         if unapplied > most:
             raise InvariantBroken(
                 "a leader holds what it has room for",
-                f"{node} has {unapplied:,} bytes of committed entries to apply, {most:,} are the most",
+                f"{node} has {unapplied:,} bytes of committed entries to apply, the limit is {most:,}",
             )
 
 

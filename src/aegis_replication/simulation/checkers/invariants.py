@@ -14,7 +14,7 @@ from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
-from aegis_replication.simulation.checkers.backpressure import PressureChecker
+from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, Shadow
 from aegis_replication.simulation.checkers.leases import Acknowledged, check_leases
 from aegis_replication.simulation.checkers.levels import LevelsChecker
@@ -70,7 +70,7 @@ class InvariantChecker:
         self.agreement: dict[GroupId, AgreementChecker] = {}
         self.members: dict[GroupId, MembersChecker] = {}
         self.machines: dict[GroupId, MachineChecker] = {}
-        self.pressure: dict[GroupId, PressureChecker] = {}
+        self.pressure: dict[GroupId, BackpressureChecker] = {}
         self.stamps: dict[GroupId, StampChecker] = {}
         self.acknowledged: dict[GroupId, Acknowledged] = {}
         self.levels: dict[GroupId, LevelsChecker] = {}
@@ -88,7 +88,7 @@ class InvariantChecker:
         self.agreement[group] = AgreementChecker(group, self.durability)
         self.members[group] = MembersChecker(group, self.durability, self._format_highest)
         self.machines[group] = MachineChecker(group, model)
-        self.pressure[group], self.stamps[group] = PressureChecker(), StampChecker()
+        self.pressure[group], self.stamps[group] = BackpressureChecker(), StampChecker()
         self.acknowledged[group], self.levels[group] = Acknowledged(), LevelsChecker()
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:

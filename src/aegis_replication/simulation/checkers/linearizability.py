@@ -134,9 +134,7 @@ def _place(
     bit = 1 << wanted
     placed: set[Configuration] = set()
     tried = _Memo(unanswered)
-    todo = deque(
-        configuration for configuration in sorted(configurations, key=_included) if tried.is_news(configuration)
-    )
+    todo = deque(configuration for configuration in sorted(configurations, key=_included) if tried.visit(configuration))
     while todo:
         state, included = todo.popleft()
         if included & bit:
@@ -155,7 +153,7 @@ def _place(
             if operation.returned != FOREVER and answer != operation.result:
                 continue
             configuration = (after, included | 1 << number)
-            if tried.is_news(configuration):
+            if tried.visit(configuration):
                 todo.append(configuration)
         if tried.count > CONFIGURATIONS_MAX:
             raise Undecided(f"key {operations[wanted].key!r}: more than {CONFIGURATIONS_MAX:,} configurations")
@@ -180,7 +178,7 @@ class _Memo:
         self._least: dict[Configuration, list[int]] = {}
         self.count = 0
 
-    def is_news(self, configuration: Configuration) -> bool:
+    def visit(self, configuration: Configuration) -> bool:
         """Remember `configuration`; False if it is no better than one met before."""
         state, included = configuration
         spent = included & self._unanswered

@@ -75,7 +75,7 @@ class MachineChecker:
             if answers != expected:
                 raise self._broken(
                     self.model.promise,
-                    f"{node} answers entry {entry.term}:{index} with {answers!r:.300}, right were {expected!r:.300}",
+                    f"{node} answers entry {entry.term}:{index} with {answers!r:.300}, expected {expected!r:.300}",
                 )
         if not index % DIGEST_EVERY:
             self.compare(node, index, machine.digest())

@@ -34,8 +34,8 @@ class Tally:
     def judge(self, count: int, elements: set[str], must_stand: Callable[[Versions], bool] = lambda _: True) -> Verdict:
         """Judge the last values. `must_stand` says which acknowledged updates no fault may have destroyed."""
         least, most = sum(map(must_stand, self.increments)), len(self.increments) + self.unknown_increments
-        back = [each for each, marks in self.removed.items() if each in elements and must_stand(marks)]
-        lost = [each for each, marks in self.kept.items() if each not in elements and must_stand(marks)]
+        back = [each for each, versions in self.removed.items() if each in elements and must_stand(versions)]
+        lost = [each for each, versions in self.kept.items() if each not in elements and must_stand(versions)]
         is_counted = least <= count <= most
         findings = (
             "" if is_counted else f"the counter shows {count}, not {least} to {most}",
@@ -55,26 +55,26 @@ class SessionView:
         self._shown: set[str] = set()  # read last, or added since
         self._gone: set[str] = set()  # removed by it, or seen to go
 
-    def on_incremented(self, marks: Versions) -> None:
+    def on_incremented(self, versions: Versions) -> None:
         """Note an acknowledged increment."""
         self._count += 1
-        self._tally.increments.append(marks)
+        self._tally.increments.append(versions)
 
-    def on_added(self, element: str, marks: Versions) -> None:
+    def on_added(self, element: str, versions: Versions) -> None:
         """Note an acknowledged add."""
         self.own.append(element)
         self._shown.add(element)
-        self._tally.kept[element] = marks
+        self._tally.kept[element] = versions
 
     def take_to_remove(self) -> str:
         """Return the client's oldest element, which may be gone from now on."""
         del self._tally.kept[self.own[0]]
         return self.own.pop(0)
 
-    def on_removed(self, element: str, marks: Versions) -> None:
+    def on_removed(self, element: str, versions: Versions) -> None:
         """Note an acknowledged remove."""
         self._gone.add(element)
-        self._tally.removed[element] = marks
+        self._tally.removed[element] = versions
 
     def check_count(self, count: int, spread: int = 0) -> str:
         """Return what is wrong with a read of the counter, or "". Its level may demand `spread` increments."""

@@ -140,7 +140,7 @@ class ShardModel(KeyValueModel):
         plain = getattr(body, "part", body)
         batch = plain if isinstance(plain, ask.Batch) else ask.Batch((plain,))
         if any(map(self._has_left, ask.keys_of(batch))):
-            raise InvariantBroken("each key has one shard", f"{body!r:.200} is carried out behind a split")
+            raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
         if any(_conflict(batch, held) for held, _ in self.prepared.values()):
             return failure(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
         before = dict(self.items)

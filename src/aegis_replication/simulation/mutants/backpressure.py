@@ -7,7 +7,7 @@ from aegis_replication._core.replica.intake import Intake
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
-def _there_is_room(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
+def _never_refuse(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
     return ""
 
 
@@ -23,7 +23,7 @@ PRESSURE = (
     Mutant(
         "room_not_checked",
         "a leader takes every command, however much is uncommitted or not applied",
-        (instead(Intake, "_shortage", _there_is_room),),
+        (instead(Intake, "_shortage", _never_refuse),),
     ),
     Mutant(
         "waiting_not_counted",

@@ -244,7 +244,7 @@ CONSENSUS = (
     ),
     Mutant(
         "cut_without_conflict",
-        "an append cuts off everything behind its entries, in conflict or not",
+        "an append cuts off everything after its entries, in conflict or not",
         (around(ReplicatedLog, "adopt", _adopt_and_cut),),
     ),
     Mutant(
@@ -318,7 +318,7 @@ CONSENSUS = (
     ),
     Mutant(
         "conflicting_log_kept",
-        "a log that contradicts an installed snapshot is kept behind it",
+        "a log that contradicts an installed snapshot is kept after it",
         (around(Raft, "on_snapshot_installed", _keep_conflicting_log),),
     ),
 )

@@ -96,7 +96,7 @@ def _count_oneself(commit: Any, leader: Leader) -> None:
         state.log.commit_to(index)
 
 
-def _always_level(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
+def _always_caught_up(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
     check_catching_up(progress, *arguments)
     progress.has_caught_up = True
 
@@ -122,11 +122,11 @@ def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: PeerInfo
 # --- data of another cluster ----------------------------------------------------------------------------------------
 
 
-def _take_any_origin(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: PeerInfo) -> Any:
+def _accept_any_cluster_id(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: PeerInfo) -> Any:
     return peer_refusal(engine, node, msgspec.structs.replace(introduction, origin=0))
 
 
-def _without_origin(
+def _without_cluster_id(
     begin: Any, state: PersistentState, node: Any, group: Any, now_ms: float, hard_state: HardState, log: Any
 ) -> None:
     begin(state, node, group, now_ms, msgspec.structs.replace(hard_state, origin=0), log)
@@ -165,7 +165,7 @@ def _elect_all_the_same(founding: Bootstrap, last_index: LogIndex, now_ms: float
     return last_index > 1 or founding.may_begin(now_ms)
 
 
-def _found_at_once(has_asked: Any, founding: Bootstrap, now_ms: float) -> bool:
+def _bootstrap_at_once(has_asked: Any, founding: Bootstrap, now_ms: float) -> bool:
     return founding.is_alone or has_asked(founding, now_ms)
 
 
@@ -227,7 +227,7 @@ MEMBERS = (
     Mutant(
         "lagging_learner_promoted",
         "a learner becomes a voter before it has caught up",
-        (around(Progress, "check_catching_up", _always_level),),
+        (around(Progress, "check_catching_up", _always_caught_up),),
     ),
     Mutant(
         "configuration_not_rolled_back",
@@ -236,32 +236,32 @@ MEMBERS = (
     ),
     Mutant(
         "wiped_voter_votes",
-        "a voter whose disk was made anew is taken for the one that it was",
+        "a voter with a wiped disk is accepted as its earlier incarnation",
         (instead(ConfigurationStack, "member_refusal", _know_nobody),),
     ),
     Mutant(
         "origin_not_asked",
         "a node is taken in although its data is of another cluster",
-        (around(ReplicationEngine, "peer_refusal", _take_any_origin),),
+        (around(ReplicationEngine, "peer_refusal", _accept_any_cluster_id),),
     ),
     Mutant(
         "origin_forgotten",
         "a node that has just started doesn't know which cluster its data is of",
-        (around(PersistentState, "__init__", _without_origin),),
+        (around(PersistentState, "__init__", _without_cluster_id),),
     ),
     Mutant(
         "origin_by_first_entries",
-        "a new node believes its first entries, from before a recovery, of which cluster it is",
+        "a new node takes its cluster id from entries that predate a recovery",
         (around(ReplicaState, "note_origin", _believe_entries),),
     ),
     Mutant(
         "handover_without_catch_up",
-        "a leader hands over to a node that doesn't hold the whole log",
+        "a leader transfers leadership to a node that doesn't hold the whole log",
         (instead(LeadershipTransfer, "may_send", _send_at_once),),
     ),
     Mutant(
         "proposals_while_handing_over",
-        "a leader goes on taking proposals after it has handed over",
+        "a leader accepts proposals during a leadership transfer",
         (around(Leader, "propose", _propose_on), around(Commands, "may_propose", _may_always_propose)),
     ),
     Mutant(
@@ -271,13 +271,13 @@ MEMBERS = (
     ),
     Mutant(
         "founded_without_asking",
-        "founders whose directories are new elect one another without asking who holds entries",
+        "initial voters whose directories are new elect one another without asking who holds entries",
         (instead(Bootstrap, "may_elect", lambda founding, last_index, now_ms, *, is_known: True),),
     ),
     Mutant(
         "founded_without_listening",
-        "a founder with a new directory that knows nobody begins a cluster before members of an earlier one can call",
-        (around(Bootstrap, "has_asked", _found_at_once),),
+        "an empty node without a peer list bootstraps before members of an earlier cluster can connect",
+        (around(Bootstrap, "has_asked", _bootstrap_at_once),),
     ),
     Mutant(
         "refused_founder_elects",
@@ -291,7 +291,7 @@ MEMBERS = (
     ),
     Mutant(
         "format_raised_without_absent",
-        "a leader turns to a format that those members know which are there to say",
+        "a leader raises the format without waiting for absent members",
         (around(changing, "raise_format", _raise_without_those_away),),
     ),
 )

@@ -58,12 +58,12 @@ def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
 SPLITS = (
     _mutant(
         "commands_land_behind_split",
-        "commands that were taken before a split go into the log behind it",
+        "commands that were taken before a split go into the log after it",
         instead(ShardReplica, "_send_back_commands", lambda replica, effects: None),
     ),
     _mutant(
         "new_leader_overlooks_split",
-        "a new leader appends commands behind a split that it hasn't applied yet",
+        "a new leader appends commands after a split that it hasn't applied yet",
         around(ShardReplica, "_note_leadership", _lead_at_once),
     ),
     _mutant(
@@ -93,7 +93,7 @@ SPLITS = (
     ),
     _mutant(
         "moved_during_split",
-        "a shard changes its members while they are to found the new shard",
+        "a shard changes its members while they are to bootstrap the new shard",
         instead(ShardReplica, "may_reconcile", property(lambda replica: replica.raft.is_leader)),
     ),
     _mutant(

@@ -54,7 +54,7 @@ def _take_for_written(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
         wal._note_flushed(wal.end)
 
 
-def _find_no_room(wal: Wal) -> None:
+def _stay_full(wal: Wal) -> None:
     raise DiskFull("the disk was full once")
 
 
@@ -182,13 +182,13 @@ STORAGE = (
     ),
     Mutant(
         "written_without_room",
-        "what a full disk had no room for counts as written",
+        "a write that failed on a full disk counts as written",
         (around(Wal, "write_gathered", _take_for_written),),
     ),
     Mutant(
         "full_for_ever",
-        "nobody looks whether a full disk has room again",
-        (instead(Wal, "regain_space", _find_no_room),),
+        "a full disk is never checked for free space again",
+        (instead(Wal, "regain_space", _stay_full),),
     ),
     Mutant(
         "damage_taken_for_torn",
@@ -197,7 +197,7 @@ STORAGE = (
     ),
     Mutant(
         "torn_taken_for_damage",
-        "a bad record counts as damage as soon as a good one lies behind it",
+        "a bad record counts as damage as soon as a good one follows it",
         (instead(recovery, "proof_of_flush", _always_damage),),
     ),
     Mutant(
@@ -207,12 +207,12 @@ STORAGE = (
     ),
     Mutant(
         "tail_not_cut",
-        "what lies behind the log's end after a crash is left in place",
+        "data past the log's end after a crash is left in place",
         (instead(wal_opening, "cut_unfinished_write", _cut_nothing),),
     ),
     Mutant(
         "tail_believed",
-        "what lies behind the log's end is left in place, and records don't say which one they were written after",
+        "data past the log's end is left in place, and records don't say which one they were written after",
         (instead(wal_opening, "cut_unfinished_write", _cut_nothing), instead(recovery, "follows", _follow_anything)),
     ),
     Mutant(

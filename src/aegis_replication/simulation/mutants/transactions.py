@@ -144,7 +144,7 @@ TRANSACTIONS = (
     ),
     _mutant(
         "anchor_overlooks_locks",
-        "the anchor commits over the locks of others",
+        "the primary shard commits over the locks of others",
         around(Participant, "_commit", _commit_blindly),
     ),
     _mutant(
@@ -164,7 +164,7 @@ TRANSACTIONS = (
     ),
     _mutant(
         "commit_in_new_session",
-        "a commit whose session has expired is sent again in a new one, and the anchor takes it",
+        "a commit whose session has expired is sent again in a new one, and the primary shard accepts it",
         around(Teller, "_give_up", _commit_in_new_session),
         instead(admission, "_check_transaction", lambda *arguments: None),
     ),

@@ -79,7 +79,7 @@ TRANSFERS = (
     ),
     Mutant(
         "resumed_unread",
-        "after a restart a transfer goes on behind what is in the file, whatever that is",
+        "after a restart a transfer resumes without verifying the partial file",
         (instead(FileSnapshotReceiver, "resume", _resume_unread), around(Arrival, "take", _take_after_unread)),
     ),
     Mutant(

@@ -72,9 +72,9 @@ class ObjectClient:
         status, answer = yield Query(*id, encode_call(Call((), "value", (), {})), self.known.get(id, {}))
         return unpack(answer[0]) if self._note(id, status, answer) else None
 
-    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], marks: Versions) -> Script:
+    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], versions: Versions) -> Script:
         """Wait for a majority. Returns whether it was reached."""
-        status, answer = yield Wait(*id, goal, "quorum", marks, _WAIT_MS)
+        status, answer = yield Wait(*id, goal, "quorum", versions, _WAIT_MS)
         return self._note(id, status, answer) and answer[0] is None
 
     def _note(self, id: ObjectId, status: int, answer: Any) -> bool:
@@ -109,21 +109,21 @@ class BusyClient(ObjectClient):
 
     def _increment(self) -> Script:
         """Increment the counter, and sometimes wait for a majority."""
-        status, marks = yield from self.update(COUNTER, "increment")
+        status, versions = yield from self.update(COUNTER, "increment")
         self._tally.unknown_increments += status == wire.UNKNOWN
         if status == wire.OK:
-            self._view.on_incremented(marks)
-            if self._random.random() < 0.3 and (yield from self.reach(COUNTER, "spread", marks)):
-                self._cluster.check_spread(marks)
+            self._view.on_incremented(versions)
+            if self._random.random() < 0.3 and (yield from self.reach(COUNTER, "spread", versions)):
+                self._cluster.check_spread(versions)
 
     def _change_set(self) -> Script:
         """Add a new element, or remove an own one."""
         view = self._view
         removes = bool(view.own) and self._random.random() < 0.45
         element = view.take_to_remove() if removes else f"{self._random.getrandbits(48):x}"
-        status, marks = yield from self.update(SET, "remove" if removes else "add", element)
+        status, versions = yield from self.update(SET, "remove" if removes else "add", element)
         if status == wire.OK:
-            (view.on_removed if removes else view.on_added)(element, marks)
+            (view.on_removed if removes else view.on_added)(element, versions)
 
     def _change_other(self) -> Script:
         """Change an object of another type, by itself or in a map. Few names are shared by all types."""

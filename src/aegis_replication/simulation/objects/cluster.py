@@ -119,12 +119,12 @@ class ObjectCluster(Cluster):
         self.hosts[node].renew(disk, self.hosts[node].incarnation)
         self.start(node)
 
-    def check_spread(self, marks: Versions) -> None:
+    def check_spread(self, versions: Versions) -> None:
         """Check that a write of level "quorum" is on a majority of the disks, unless one of them was replaced."""
-        holders = [node for node in self.hosts if covers(self.watch.durable[node], marks)]
-        if 2 * len(holders) <= len(self.hosts) and not covers(self.destroyed, marks):
-            raise InvariantBroken("a quorum write is on a majority", f"only {holders} have {marks}")
-        advance(self.spread, marks)
+        holders = [node for node in self.hosts if covers(self.watch.durable[node], versions)]
+        if 2 * len(holders) <= len(self.hosts) and not covers(self.destroyed, versions):
+            raise InvariantBroken("a quorum write is on a majority", f"only {holders} have {versions}")
+        advance(self.spread, versions)
 
     def check_gathered(self, shown: Versions, spread: Versions) -> None:
         """Check that a read of level "quorum" shows the changes that were `spread` before it, on disks that stayed."""
@@ -135,7 +135,7 @@ class ObjectCluster(Cluster):
         """Let time pass until the running nodes have the same changes, check their objects, and return the changes."""
         up = [node for node, host in self.hosts.items() if host.is_up]
 
-        def is_level() -> bool:
+        def has_converged() -> bool:
             seen = self.objects(up[0]).store.seen
             return all(
                 not each.is_loading and each.store.seen == seen and covers(self.watch.durable[node], seen)
@@ -143,7 +143,7 @@ class ObjectCluster(Cluster):
             )
 
         try:
-            self.wait_until(is_level, "equal changes", within_ms=within_ms)
+            self.wait_until(has_converged, "equal changes", within_ms=within_ms)
         except Unavailable:
             seen = {node: self.objects(node).store.seen for node in up}
             raise InvariantBroken("liveness", f"healed, but the nodes have different changes: {seen}") from None

@@ -82,7 +82,7 @@ class ObjectWatch(InvariantChecker):
         told: Versions = {}
         for target, _, message in effects.messages:
             if isinstance(message, wire.Gossip):
-                advance(told, _marks_in(decode_gossip(message.body)))
+                advance(told, _versions_in(decode_gossip(message.body)))
                 if not self.hosts[target].introduction.features & wire.SERVES_OBJECTS:
                     raise InvariantBroken("older programs get no gossip", f"{host.node} sends some to {target}")
         for _, packet in effects.replies:
@@ -97,7 +97,7 @@ class ObjectWatch(InvariantChecker):
     def on_durable(self, host: Host, write: LogWrite) -> None:
         """Note the changes that a disk holds now."""
         for record in _records_of(write):
-            advance(self.durable[host.node], _marks_in(record))
+            advance(self.durable[host.node], _versions_in(record))
 
     def on_snapshot(self, host: Host, group: GroupId, meta: SnapshotMeta) -> None:
         """Count a snapshot."""
@@ -109,7 +109,7 @@ def _records_of(write: LogWrite) -> list[Run | Piece]:
     return [record for entry in write.entries if write.group == OWN_GROUP for record in decode_records(entry.payload)]
 
 
-def _marks_in(told: object) -> Versions:
+def _versions_in(told: object) -> Versions:
     """Return the changes that a record or message holds, or says that its sender has."""
     match told:
         case Run():
@@ -117,5 +117,5 @@ def _marks_in(told: object) -> Versions:
         case Seen() | Piece():
             return told.seen or {}
         case Found():
-            return {run.actor: run.last for run in told.runs} | _marks_in(told.piece)
+            return {run.actor: run.last for run in told.runs} | _versions_in(told.piece)
     return {}

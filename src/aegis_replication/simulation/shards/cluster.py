@@ -22,7 +22,7 @@ from aegis_replication.simulation.checkers.transactions import Ledger, ShardMode
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.cluster_state import describe_hosts, running
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.operator import Question
+from aegis_replication.simulation.operator import RawRequest
 from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.simulation.shards.invariants import ShardWatch
@@ -34,9 +34,9 @@ _CHUNK_BYTES: Final = 500
 """The size of a snapshot's chunks: the catalog takes two or three."""
 
 
-def order(request: ManagementRequest) -> Question:
+def order(request: ManagementRequest) -> RawRequest:
     """Return a request about shards in the form in which an operator sends it."""
-    return Question(wire.MANAGE, encode_management(request))
+    return RawRequest(wire.MANAGE, encode_management(request))
 
 
 class ShardSubject(KeyValueSubject):
@@ -124,7 +124,9 @@ class ShardedCluster(Cluster):
         until_ms, since_ms, revision = self.clock.now_ms + within_ms, self.clock.now_ms, 0
         while self.clock.now_ms - since_ms < 1.5 * self.period_ms:
             self.run(self.period_ms / 4)
-            unrest = next(self._unrest(), "" if revision == self.catalog.revision else "the catalog goes on changing")
+            unrest = next(
+                self._pending_work(), "" if revision == self.catalog.revision else "the catalog goes on changing"
+            )
             if unrest and self.clock.now_ms > until_ms:
                 raise InvariantBroken("liveness", f"{unrest}; {describe_hosts(self.hosts, within_ms)}")
             if unrest:
@@ -134,7 +136,7 @@ class ShardedCluster(Cluster):
         """Check that all states are equal, and that the history is linearizable. Call `recover` first."""
         self.watch.on_end(running(self.hosts), self.journal)
 
-    def _unrest(self) -> Iterator[str]:
+    def _pending_work(self) -> Iterator[str]:
         """Yield what is still to be done before the cluster is at rest."""
         catalog, leader = self.catalog, self.current_leader(CATALOG_GROUP)
         if any(client.pending for client in self.clients.values()):
@@ -142,7 +144,7 @@ class ShardedCluster(Cluster):
         if not all(operator.is_idle for operator in self.operators.values()):
             yield "an operator waits for an answer"
         for placement in catalog.placements.values():
-            yield from self._unrest_of_shard(placement)
+            yield from self._pending_shard_work(placement)
         for node in sorted(self.members.members):
             host = self.hosts[node]
             if node not in catalog.nodes or catalog.nodes[node].wanted == "leaving":
@@ -155,7 +157,7 @@ class ShardedCluster(Cluster):
         if overview is None or not overview.is_at_rest or catalog.is_rebalancing:
             yield f"the manager isn't at rest: {overview}"
 
-    def _unrest_of_shard(self, placement: Placement) -> Iterator[str]:
+    def _pending_shard_work(self, placement: Placement) -> Iterator[str]:
         """Yield what a shard lacks: its copies, its wanted leader, or entries on some replica."""
         shard, hosts = placement.shard.id, [self.hosts[node] for node in placement.shard.voters]
         replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.engine.replicas]

@@ -78,7 +78,7 @@ class ShardFaults:
     def begin(self) -> None:
         """Start injecting faults."""
         self._cluster.watch.on_step = self._on_step
-        self._within(1.0, self._strike)
+        self._within(1.0, self._inject)
         if self._random.random() < 0.7:
             self._within(6.0, self._split)
 
@@ -86,7 +86,7 @@ class ShardFaults:
         """Stop injecting faults, start the nodes that are away, and cancel optional requests."""
         self._agenda.is_over = True
         for operator in self._operators:
-            operator.forget_what_may()
+            operator.cancel_optional()
         for host in self._cluster.hosts.values():
             host.stall_snapshots(0.0)
         while self._away:
@@ -99,17 +99,17 @@ class ShardFaults:
         for _ in range(cluster.sharding.replication_factor - len(staying)):
             self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         """Inject a fault now, and schedule the next within a few periods."""
-        self._strike_once()
-        self._within(4.0, self._strike)
+        self._inject_once()
+        self._within(4.0, self._inject)
 
-    def _strike_once(self) -> None:
+    def _inject_once(self) -> None:
         """Inject a fault if the cluster already has shards."""
         if self._cluster.catalog.revision and self._nodes():
-            strike = self._random.choice(self._kinds)
-            self._cluster.trace.note("nemesis", strike.__name__)
-            strike(self)
+            fault = self._random.choice(self._kinds)
+            self._cluster.trace.note("nemesis", fault.__name__)
+            fault(self)
 
     def _within(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
         """Call `action` at some time within so many periods, unless the faults are over by then."""
@@ -120,17 +120,17 @@ class ShardFaults:
         members = self._cluster.members.members
         return [node for node in self._cluster.nodes if node in members or not members]
 
-    def _ask(self, kind: str, *wishes: Wish, must: bool = False) -> None:
-        """Have an idle operator ask for `wishes` in order, and count a fault of `kind` if the last is granted."""
+    def _ask(self, kind: str, *requests: Wish, must: bool = False) -> None:
+        """Have an idle operator ask for `requests` in order, and count a fault of `kind` if the last is granted."""
         operator = next((each for each in self._operators if each.is_idle), None)
         if operator is None:
             self._operators.append(operator := self._cluster.add_operator())
 
-        def count(wish: Wish, is_done: bool) -> None:
-            self._cluster.faults[kind] += is_done and wish is wishes[-1]
+        def count(request: Wish, is_done: bool) -> None:
+            self._cluster.faults[kind] += is_done and request is requests[-1]
 
-        self._cluster.trace.note("operator", "asks for", list(wishes))
-        operator.do(Task(wishes, count, must=must))
+        self._cluster.trace.note("operator", "asks for", list(requests))
+        operator.do(Task(requests, count, must=must))
 
     # --- operators ---
 
@@ -178,7 +178,7 @@ class ShardFaults:
         shard = self._cluster.shards.shard_for_key(key)
         self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, random.choice((key, None)))))
         if random.random() < 0.4:
-            self._within(0.5, self._strike_once)
+            self._within(0.5, self._inject_once)
         self._within(16.0, self._split)
 
     def move_and_back(self) -> None:

@@ -83,7 +83,7 @@ class ShardedHost(Host):
     def introduction(self) -> PeerInfo:
         """The peer info that the node sends in a handshake."""
         if self.is_up:
-            return self.told_introduction
+            return self.announced_peer_info
         sharding = self.options.founding.describe() if self.options.founding else ""
         return replace(super().introduction, is_sharded=True, sharding=sharding, commands=self.commands)
 

@@ -56,7 +56,7 @@ class Teller(RoutingClient):
         numbers = range(3 if len(ids) > 1 else 9)
         self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
         self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
-        self._mishaps = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
+        self._fault_rate = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
         self.script: Script | None = None
         self._awaited: set[int] = set()
         self._results: dict[GroupId, Any] = {}
@@ -138,7 +138,7 @@ class Teller(RoutingClient):
             coordinator.begin(session.name, session.next_sequence)
             if not (yield from self._run_rounds(coordinator)):
                 return False
-            self._settle(coordinator.end())
+            self._resolve(coordinator.end())
             if coordinator.is_in_doubt:
                 self._cluster.faults["commit_unanswered"] += 1
                 return False
@@ -157,7 +157,7 @@ class Teller(RoutingClient):
                 for shard, answer in (yield commands).items():
                     coordinator.on_vote(shard, vote := msgspec.convert(answer, Vote))
                     faults["commit_abandoned"] += vote.verdict == "abandoned"
-                if random.random() < self._mishaps:
+                if random.random() < self._fault_rate:
                     if random.random() < 0.5:
                         faults["coordinator_died"] += 1
                         return False
@@ -177,7 +177,7 @@ class Teller(RoutingClient):
             self._open(shard)
         self.sessions = own
 
-    def _settle(self, steps: list[resolution.Step]) -> None:
+    def _resolve(self, steps: list[resolution.Step]) -> None:
         """Send resolution steps without waiting for their results."""
         for shard, command in resolution.commands_for(steps):
             self._post(shard, command)
@@ -218,7 +218,7 @@ class Teller(RoutingClient):
         self._number = number = self._number + 1
         self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
         self._attempt(number)
-        if isinstance(body, Prepare | Commit) and self._random.random() < self._mishaps / 2:
+        if isinstance(body, Prepare | Commit) and self._random.random() < self._fault_rate / 2:
             self.clock.after(self._random.uniform(0.0, 10.0), self._time_out, number)
         return number
 
@@ -237,7 +237,7 @@ class Teller(RoutingClient):
         if waiting.number in self._awaited:
             self._results[shard] = result
         else:
-            self._settle(resolution.steps_after(shard, body, result))
+            self._resolve(resolution.steps_after(shard, body, result))
         self._give_up(waiting)
 
     def _give_up(self, waiting: Pending) -> None:
