@@ -1,4 +1,4 @@
-"""The commands `aegis simulate` and `aegis replay`: play simulated clusters with faults, and a failed run again."""
+"""The commands `aegis simulate` and `aegis replay`: simulate clusters with faults, and replay a failed run."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -28,7 +28,7 @@ app = App(
         "aegis simulate --transactions --seeds 300",
         "aegis simulate --crdt --seeds 300",
         "aegis simulate --mutant list",
-        "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and promise named",
+        "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and invariant named",
         "aegis simulate --machine package.module:Class --seeds 100",
         "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
     ),
@@ -55,9 +55,9 @@ def simulate(
     record: Path | None = None,
     format: Format = FORMAT,
 ) -> int:
-    """Run the production engine and log on simulated time, network and disks, with faults, and check every promise.
+    """Run the production engine and log on simulated time, network and disks, with faults, and check all invariants.
 
-    Exit code 1 when a promise is broken, or a cluster doesn't come back after the faults are over.
+    Exit code 1 when an invariant is violated, or a cluster doesn't recover after the faults end.
 
     Parameters
     ----------
@@ -74,16 +74,16 @@ def simulate(
     transactions
         Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
     crdt
-        Use objects on five nodes, with 30 % of the packets lost, cuts, crashes, and older copies of disks.
+        Use objects on five nodes, with 30 % of the packets lost, partitions, crashes, and older copies of disks.
     mutant
-        Run with this known mistake built in, which must be found; "list" lists them.
+        Run with this known bug applied, which must be found; "list" lists them.
     machine
         A StateMachine of your own, as package.module:Class or path/to/file.py:Class, instead of the key-value machine;
-        each seed is then played in two processes with other hashes and time zones, which must come to the same.
+        each seed then runs in two processes with different hash seeds and time zones, and the results must match.
     workers
-        Processes.
+        The number of worker processes.
     stop_at_first
-        Stop at the first broken promise.
+        Stop at the first violation.
     record
         Write the first failed run to this file, for `aegis replay`.
     """
@@ -141,14 +141,14 @@ def simulate(
 
 @replay_app.default
 def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
-    """Play a recorded run again up to where it broke, and tell its last steps; exit code 1 if it still breaks.
+    """Replay a recorded run up to its violation, and print the last steps; exit code 1 if it still fails.
 
     Parameters
     ----------
     file
         What `aegis simulate --record` wrote.
     last
-        How many steps before the end to tell.
+        How many steps before the end to print.
     """
     if last < 0:
         raise InvalidArgument(f"--last {last}: give 0 or more")

@@ -7,7 +7,7 @@
 >>> cluster.get("k")
 b'1'
 
-All promises are checked at each step. The step that breaks one raises InvariantBroken.
+All invariants are checked at each step. The step that breaks one raises InvariantBroken.
 """
 
 from collections import Counter
@@ -106,7 +106,7 @@ class Cluster:
             self._make_host(name, is_founder=True)
         self.operators: dict[int, Operator] = {}
         self.clients: dict[int, Client] = {}
-        self._answers: dict[tuple[int, int], Any] = {}  # theirs, by client and request, until `ask` returns them
+        self._answers: dict[tuple[int, int], Any] = {}  # by client and request, until `ask` returns them
         # The clients behind `put`, `get` and the like: for None one that asks any node, and for a node one that asks
         # only this node.
         self._clients_at: dict[NodeId | None, Client] = {}
@@ -142,7 +142,7 @@ class Cluster:
         self.network.send(source, target, packet, once=target.startswith("#") or source.startswith("#"))
 
     def _deliver(self, source: str, target: str, packet: bytes) -> None:
-        """Hand over a packet that has arrived. Between nodes that have no connection it is lost."""
+        """Deliver a packet. A packet between nodes that have no connection is dropped."""
         if target.startswith("#"):
             number = int(target[1:])
             client = self.clients.get(number) or self.operators[number]
@@ -167,11 +167,11 @@ class Cluster:
 
     @property
     def nodes(self) -> list[NodeId]:
-        """The names of all nodes, without those that are switched off for good."""
+        """The names of all nodes, without those that are retired."""
         return [node for node, host in self.hosts.items() if not host.is_retired]
 
     def start(self, node: NodeId) -> None:
-        """Start a node on its disk. Does nothing if it is switched off for good."""
+        """Start a node on its disk. Does nothing if it is retired."""
         host = self._host(node)
         if host.is_retired:
             return
@@ -195,7 +195,7 @@ class Cluster:
         return host
 
     def upgrade_all(self) -> None:
-        """Give all nodes the newest program from their next start on, including nodes that are added later."""
+        """Give all nodes the newest version from their next start on, including nodes that are added later."""
         self._config = self._config.replace(format_highest=FORMAT_HIGHEST)
         for host in self.hosts.values():
             host.upgrade()
@@ -219,7 +219,7 @@ class Cluster:
         self.trace.note(node, "has another state than it should")
 
     def retire(self, node: NodeId) -> None:
-        """Switch a node off for good. Clients ask it no more."""
+        """Shut a node down permanently. Clients stop contacting it."""
         self.crash(node, losing="nothing")
         self.hosts[node].is_retired = True
         for client in self.clients.values():
@@ -233,7 +233,7 @@ class Cluster:
         return operator
 
     def administer(self, request: Wish, *, within_ms: float = 10_000.0) -> bool:
-        """Ask for a change of members or a hand-over, and let time pass until it has ended.
+        """Request a membership change or a leadership transfer, and let time pass until it has ended.
 
         Returns whether it was done; False means that it was refused. Raises Unavailable after `within_ms`.
         """
@@ -244,7 +244,7 @@ class Cluster:
         return results[0]
 
     def stop(self, node: NodeId) -> None:
-        """End a node's process in good order."""
+        """Shut a node down gracefully."""
         self._host(node).stop()
         self._disconnect(node)
 
@@ -268,7 +268,7 @@ class Cluster:
         self._host(node).pause()
 
     def resume(self, node: NodeId) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node."""
         self._host(node).resume()
 
     def _host(self, node: NodeId) -> Host:
@@ -339,7 +339,7 @@ class Cluster:
             self.step()
 
     def step(self) -> None:
-        """Let the next event happen. If that breaks a promise, InvariantBroken tells the seed and the last events."""
+        """Process the next event. On a violation, InvariantBroken includes the seed and the last events."""
         try:
             self.clock.step()
         except InvariantBroken as broken:
@@ -366,7 +366,7 @@ class Cluster:
         return client
 
     def _on_answer(self, client: Client, pending: Pending, result: Any) -> None:
-        """Have an answer checked, and keep it if `ask` waits for it."""
+        """Check an answer, and keep it if `ask` waits for it."""
         self.watch.on_answer(client, pending, result)
         if client.index <= 0:
             self._answers[client.index, pending.number] = result
@@ -387,7 +387,7 @@ class Cluster:
     def put(self, key: str | bytes, value: str | bytes) -> int:
         """Set `key`, and return its new version.
 
-        As the methods below, this one lets time pass until there is an answer, and tries other nodes if necessary. It
+        Like the methods below, this one lets time pass until there is an answer, and tries other nodes if necessary. It
         raises OutcomeUnknown if no answer comes.
         """
         name, text = ask.text_key(key), ask.text_key(value)
@@ -412,8 +412,8 @@ class Cluster:
     ) -> bytes | None:
         """Return the value of `key`; None if it is absent. Raises Unavailable after `within_ms`.
 
-        `at` asks only this node. With `anywhere` a follower may answer too, and with `staleness_ms` the value may be so
-        old.
+        `at` asks only this node. With `anywhere` a follower may answer too, and with `staleness_ms` the value may be
+        that stale.
         """
         name = ask.text_key(key)
         asked = Ask(
@@ -487,7 +487,7 @@ class Cluster:
             raise InvariantBroken("liveness", describe_hosts(self.hosts, within_ms)) from None
 
     def revive(self) -> None:
-        """Heal the network and the disks, and have every node run."""
+        """Heal the network and the disks, and start or resume every node."""
         self.heal()
         for name, host in self.hosts.items():
             host.disk.speed = DiskSpeed()

@@ -1,4 +1,4 @@
-"""What goes wrong in a run? The nemesis strikes by its plan while clients are at work, and heals what it broke."""
+"""The nemesis, which injects the faults of a plan while clients work."""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -29,12 +29,28 @@ from aegis_replication.simulation.workload import Client
 
 
 class Nemesis:
-    """Strikes at random moments; what it broke heals after a while, or when it is dismissed."""
+    """Injects faults at random times. Each fault ends after a random duration, or when the cluster is healed."""
 
-    # fmt: off
-    __slots__ = ("churn", "clocks", "cluster", "echoes", "links", "older_copies", "plan", "pressure", "random", "rot",
-                 "solitude", "transfers", "_agenda", "_awaited", "_kinds", "_later", "_timeout_ms", "_weights")
-    # fmt: on
+    __slots__ = (
+        "churn",
+        "clocks",
+        "cluster",
+        "echoes",
+        "links",
+        "older_copies",
+        "plan",
+        "pressure",
+        "random",
+        "rot",
+        "solitude",
+        "transfers",
+        "_agenda",
+        "_restarting",
+        "_kinds",
+        "_later",
+        "_timeout_ms",
+        "_weights",
+    )
 
     def __init__(self, cluster: Cluster, plan: Plan, clock_plan: ClockPlan, transfers: TransferPlan) -> None:
         self.cluster = cluster
@@ -51,20 +67,20 @@ class Nemesis:
         self.pressure = Pressure(cluster, cluster.clock.random("pressure"), self._later)
         self.solitude = Solitude(cluster, cluster.clock.random("solitude"), self._later, self.churn)
         self.links = LinkFaults(
-            cluster, plan, self.random, victim=self._victim, later=self._later, alone=self._spoil_tail
+            cluster, plan, self.random, victim=self._victim, later=self._later, alone=self._corrupt_tail
         )
         self._kinds = clock_plan.kinds if clock_plan.is_alone and clock_plan.kinds else (*plan.kinds, *clock_plan.kinds)
-        self._timeout_ms = plan.config().election_timeout_max_ms  # what durations of faults are measured by
+        self._timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
         self._weights = [3 if kind in HEAVY else 1 for kind in self._kinds]
-        self._awaited: set[NodeId] = set()  # down, their start is planned
+        self._restarting: set[NodeId] = set()  # nodes whose restart is scheduled
 
     def begin(self) -> None:
-        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._strike)
+        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
         self._later(50.0, self._revive)
         self.transfers.begin()
 
     def dismiss(self) -> None:
-        """Nothing more goes wrong. What is broken stays so until the cluster recovers."""
+        """Stop injecting faults. Existing failures remain until the cluster recovers."""
         self._agenda.is_over = True
         self.churn.settle()
         self.clocks.settle()
@@ -73,13 +89,13 @@ class Nemesis:
         for host in self.cluster.hosts.values():
             host.disk.put_back()
 
-    def _strike(self) -> None:
-        # What is under way there anything else would spoil.
+    def _inject(self) -> None:
+        # Another fault would disturb these multi-step faults.
         if not (self.clocks.is_quiet or self.clocks.is_overtaking or self.echoes.is_under_way):
-            self._strike_now()
-        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._strike)
+            self._inject_now()
+        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
 
-    def _strike_now(self) -> None:
+    def _inject_now(self) -> None:
         kind = self.random.choices(self._kinds, self._weights)[0]
         self.cluster.trace.note("nemesis", kind)
         if kind in churning.STRIKES:
@@ -97,21 +113,21 @@ class Nemesis:
         elif kind == SOLITUDE:
             self.solitude.begin()
         else:
-            _STRIKES[kind](self)
+            _INJECTORS[kind](self)
 
     def _count(self, kind: str) -> None:
         self.cluster.faults[kind] += 1
 
     def _revive(self) -> None:
-        """Whoever is down starts again after a while; damage is put back once it was refused, as from a backup."""
+        """Schedule a restart for each node that is down or has refused to start on a damaged disk."""
         for name, host in self.cluster.hosts.items():
-            if host.state in ("down", "refused") and name not in self._awaited:
-                self._awaited.add(name)
+            if host.state in ("down", "refused") and name not in self._restarting:
+                self._restarting.add(name)
                 self._later(self.random.choice((20.0, 200.0, 1000.0)) * self.random.random(), self._start, name)
         self._later(50.0, self._revive)
 
     def _start(self, name: NodeId) -> None:
-        self._awaited.discard(name)
+        self._restarting.discard(name)
         host = self.cluster.hosts[name]
         if host.state == "refused":
             self._count("damage_refused")
@@ -127,14 +143,14 @@ class Nemesis:
         return [client for client in self.cluster.clients.values() if client.index > 0]
 
     def _victim(self) -> Host | None:
-        """Half of the time a leader, else anybody who is up."""
+        """Return a running node, or None. Half of the time the choice is limited to leaders."""
         up = self._up()
         leading = [host for host in up if host.leads]
         chosen = leading if leading and self.random.random() < 0.5 else up
         return self.random.choice(chosen) if chosen else None
 
-    def _some_ms(self) -> float:
-        """How long a fault lasts: mostly around an election timeout, now and then much longer."""
+    def _fault_duration_ms(self) -> float:
+        """Return a fault's duration: usually about an election timeout, sometimes much longer."""
         return self._timeout_ms * self.random.choice((0.3, 1.0, 3.0, 8.0)) * self.random.random()
 
     # --- processes ---
@@ -143,12 +159,12 @@ class Nemesis:
         if host := self._victim():
             self._cut_when_writing(host, host.life, self.random.choice((0, 1, 1, 1, 2, 3)), 400)
 
-    def _cut_when_writing(self, host: Host, life: int, least: int, patience: int) -> None:
-        """The power fails while at least so many writes are on their way to the disk, or when that takes too long."""
+    def _cut_when_writing(self, host: Host, life: int, least: int, polls_left: int) -> None:
+        """Cut the power when `least` writes are in flight, or after `polls_left` polls."""
         if host.life != life or not host.is_up:
             return
-        if host.writes_in_flight < least and patience:
-            self._later(0.5 * self.random.random(), self._cut_when_writing, host, life, least, patience - 1)
+        if host.writes_in_flight < least and polls_left:
+            self._later(0.5 * self.random.random(), self._cut_when_writing, host, life, least, polls_left - 1)
             return
         self._count("crash")
         self.cluster.crash(host.node, losing=self.random.choice(("some", "some", "some", "unsynced")))
@@ -164,17 +180,17 @@ class Nemesis:
             self.cluster.crash(host.node, losing=self.random.choice(("some", "unsynced", "nothing")))
 
     def _crash_in_call(self) -> None:
-        """The power fails in one of the next changing calls to the files, whichever it is."""
+        """Cut a node's power during one of its next calls that modify files."""
         if host := self._victim():
             host.disk.cut_at = host.disk.calls + self.random.choice((1, 2, 3, 5, 8, 20))
 
     def _crash_loop(self) -> None:
-        """A node that comes up and loses its power again and again, at work each time."""
+        """Restart a node and cut its power several times in a row."""
         if host := self._victim():
             self._loop(host.node, self.random.randint(2, 6))
 
     def _loop(self, name: NodeId, left: int) -> None:
-        """Start it, and cut its power after a flush or two, `left` times."""
+        """Start a node and cut its power after a few flushes, `left` times."""
         host = self.cluster.hosts[name]
         if host.state == "down":
             self.cluster.start(name)
@@ -183,11 +199,11 @@ class Nemesis:
             self._cut_after(host, host.life, flushes, 60)
             self._later(5.0 + 60.0 * self.random.random(), self._loop, name, left - 1)
 
-    def _cut_after(self, host: Host, life: int, flushes: int, patience: int) -> None:
+    def _cut_after(self, host: Host, life: int, flushes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
             return
-        if patience and (host.flushes < flushes or host.writes_in_flight):
-            self._later(self.random.random(), self._cut_after, host, life, flushes, patience - 1)
+        if polls_left and (host.flushes < flushes or host.writes_in_flight):
+            self._later(self.random.random(), self._cut_after, host, life, flushes, polls_left - 1)
             return
         self._count("crash_loop")
         self.cluster.crash(host.node, losing="some")
@@ -201,35 +217,35 @@ class Nemesis:
         if host := self._victim():
             self._count("pause")
             self.cluster.pause(host.node)
-            self._later(2.0 * self._some_ms(), self.cluster.resume, host.node)
+            self._later(2.0 * self._fault_duration_ms(), self.cluster.resume, host.node)
 
-    def _spoil_tail(self, host: Host) -> None:
+    def _corrupt_tail(self, host: Host) -> None:
         if {"rot", "damage"} & {*self._kinds}:
             self.rot.rot_tail(host, is_wanted="rot" in self._kinds)
 
     # --- peers ---
 
     def _stranger(self) -> None:
-        """Somebody who is no member speaks as if it were one, with knowledge of everything."""
+        """Send a node plausible Raft messages from a non-member."""
         host = self._victim()
         if host is None:
             return
         for group in host.engine.replicas:
-            self._lie(host, group, self.random.randint(0, 2), 12)
+            self._send_as_stranger(host, group, self.random.randint(0, 2), 12)
 
-    def _lie(self, host: Host, group: GroupId, which: int, left: int) -> None:
+    def _send_as_stranger(self, host: Host, group: GroupId, which: int, left: int) -> None:
         if host.is_up and left:
             raft = host.replica(group).raft
-            lie: Message
+            message: Message
             if which == 0:
-                lie = AppendReply(raft.term, 0, matched=raft.log.last_index)
+                message = AppendReply(raft.term, 0, matched=raft.log.last_index)
             elif which == 1:
-                lie = VoteReply(raft.term, True)
+                message = VoteReply(raft.term, True)
             else:
-                lie = RequestVote(raft.term + 1, EntryId(raft.term + 1, raft.log.last_index + 1), force=True)
+                message = RequestVote(raft.term + 1, EntryId(raft.term + 1, raft.log.last_index + 1), force=True)
             self._count("stranger")
-            host.receive("stranger", wire.encode_message(group, lie))
-            self._later(3.0 * self.random.random(), self._lie, host, group, which, left - 1)
+            host.receive("stranger", wire.encode_message(group, message))
+            self._later(3.0 * self.random.random(), self._send_as_stranger, host, group, which, left - 1)
 
     # --- disks ---
 
@@ -238,25 +254,25 @@ class Nemesis:
             host.disk.speed = DiskSpeed(
                 self.plan.flush_ms, slow=0.3, slow_max_ms=self.random.choice((50.0, 300.0, 1000.0))
             )
-            self._later(3.0 * self._some_ms(), self._quick_disk, host)
+            self._later(3.0 * self._fault_duration_ms(), self._restore_disk_speed, host)
 
-    def _quick_disk(self, host: Host) -> None:
+    def _restore_disk_speed(self, host: Host) -> None:
         host.disk.speed = DiskSpeed(self.plan.flush_ms)
 
     def _crash_while_flushing(self) -> None:
-        """A follower has to catch up on a slow disk; while a write of several sectors is on its way, the power goes."""
+        """Make a follower catch up on a slow disk, and cut its power during a write of several sectors."""
         following = [host for host in self._up() if not host.leads]
         if following:
             host = self.random.choice(following)
             host.pause()
             torn = self.plan.torn_writes
             if torn.burst:
-                self._make_late()
+                self._send_burst()
             pause_ms = self._timeout_ms * (torn.pause_min + torn.pause_spread * self.random.random())
             self._later(pause_ms, self._catch_up, host)
 
-    def _make_late(self) -> None:
-        """Clients see to it that who is paused lacks a good deal soon."""
+    def _send_burst(self) -> None:
+        """Send the leader a burst of requests, so that a paused follower falls behind."""
         leading = [host for host in self._up() if host.leads]
         for client in self._clients():
             if leading and len(client.pending) < 8:
@@ -268,13 +284,13 @@ class Nemesis:
         sectors = self.random.choice(self.plan.torn_writes.sectors)
         self._cut_short(host, host.life, max(1, sectors * SECTOR_BYTES), 300)
 
-    def _cut_short(self, host: Host, life: int, least_bytes: int, patience: int) -> None:
+    def _cut_short(self, host: Host, life: int, least_bytes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
-            self._quick_disk(host)
-        elif patience and host.disk.unsynced_bytes(LOG) < least_bytes:
-            self._later(1.0, self._cut_short, host, life, least_bytes, patience - 1)
+            self._restore_disk_speed(host)
+        elif polls_left and host.disk.unsynced_bytes(LOG) < least_bytes:
+            self._later(1.0, self._cut_short, host, life, least_bytes, polls_left - 1)
         else:
-            self._quick_disk(host)
+            self._restore_disk_speed(host)
             self._count("crash_while_flushing")
             self.cluster.crash(host.node, losing=self.plan.torn_writes.losing)
             self._loop(host.node, self.random.randint(2, 8))
@@ -284,18 +300,18 @@ class Nemesis:
             host.disk.failing = True
 
     def _full_disk(self) -> None:
-        """No file grows on one disk, or on all of them; or, where each write takes new blocks, nothing is written."""
+        """Fill one disk or all disks. Sometimes overwrites fail too, as on a copy-on-write file system."""
         if host := self._victim():
             for full in self._up() if self.random.random() < 0.3 else [host]:
                 full.disk.full = True
                 full.disk.full_in_place = self.random.random() < 0.3
-                self._later(5.0 * self._some_ms(), self._emptier_disk, full)
+                self._later(5.0 * self._fault_duration_ms(), self._free_disk, full)
 
-    def _emptier_disk(self, host: Host) -> None:
+    def _free_disk(self, host: Host) -> None:
         host.disk.full = host.disk.full_in_place = False
 
     def _garbage(self) -> None:
-        """Bits turn behind the log's end, where nothing is written yet or old records lie: the node must start."""
+        """Flip bits after the end of a node's log, in unused or recycled space. The node must still start."""
         host = self._victim()
         if host is None:
             return
@@ -304,7 +320,7 @@ class Nemesis:
         if ends:
             path, after = ends[-1].path, ends[-1].offset + ends[-1].length
             for _ in range(self.random.randint(1, 4)):
-                # Well behind, so that writes not flushed yet, which the next start may still find, stay as they are.
+                # Leave a gap for unflushed writes, which the next start may still find.
                 if host.disk.flip(path, after + 4096 + self.random.randrange(4096), self.random.randrange(8)):
                     self._count("garbage_behind_tail")
 
@@ -322,7 +338,7 @@ class Nemesis:
         self.random.choice(self._clients()).crash()
 
 
-_STRIKES: Final[Mapping[str, Callable[[Nemesis], None]]] = {
+_INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "crash": Nemesis._crash,
     "kill": Nemesis._kill,
     "crash_all": Nemesis._crash_all,
@@ -342,6 +358,6 @@ _STRIKES: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "client_crash": Nemesis._client_crash,
 }
 
-assert {*_STRIKES, *links.STRIKES} == {*KINDS}, (
-    f"plans draw from {KINDS}, the nemesis knows {[*_STRIKES, *links.STRIKES]}"
+assert {*_INJECTORS, *links.STRIKES} == {*KINDS}, (
+    f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS, *links.STRIKES]}"
 )
