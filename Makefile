@@ -115,8 +115,8 @@ sim-many: install ## many simulated runs, e.g. make sim-many SEEDS=500
 soak: install ## histories, kill loops and pause loops on real processes, at most SOAK_MINUTES=60
 	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES) $(if $(SOAK_DOCS),--write-docs)
 
-mutants: install ## find new seeds for the mutants that the recorded ones no longer find
-	$(BIN)/python tools/find_mutants.py
+mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
+	$(BIN)/python tools/find_mutants.py $(MUTANTS)
 
 scenarios: install ## rewrite the expected halves of tests/scenarios; review the diff
 	$(BIN)/pytest tests/scenarios --rewrite

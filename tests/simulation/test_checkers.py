@@ -1,4 +1,4 @@
-"""Do the checkers object to what must not be, and to nothing else? Each is shown one broken promise."""
+"""Each checker reports a violation of its invariant, and accepts valid behaviour."""
 
 from types import SimpleNamespace
 from typing import Any

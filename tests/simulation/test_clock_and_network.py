@@ -1,4 +1,4 @@
-"""Does virtual time keep its order, and does the network do to packets what its weather says, and count it?"""
+"""The order of events on virtual time, and the faults that the simulated network injects and counts."""
 
 from collections import Counter
 

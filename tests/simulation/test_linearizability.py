@@ -1,4 +1,4 @@
-"""Does the checker accept what could have happened, and reject what could not?"""
+"""The linearizability checker accepts possible histories and rejects impossible ones."""
 
 from itertools import permutations
 from typing import Any

@@ -1,4 +1,4 @@
-"""Is a user's own machine put through the same, and is one that would differ between nodes found out?"""
+"""Simulation of a user's state machine, including the detection of nondeterminism."""
 
 from pathlib import Path
 from random import Random

@@ -1,4 +1,4 @@
-"""Would a mistake be seen? Each mutant must be found by a seed that the right code passes, or break a test."""
+"""Each mutant must break a named test, or fail a seed that passes without the mutant."""
 
 import inspect
 import json
@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
-from aegis_replication.simulation import MUTANTS, run
+from aegis_replication.simulation import MUTANTS
 from aegis_replication.simulation.mutants import find
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from tools.find_mutants import find_seed, read_table
 
 ROOT = Path(__file__).parents[2]
-# What finds each mutant: a seed, or a test where no seed does. `make mutants` searches for seeds and writes them.
-FOUND_BY: dict[str, int | str] = json.loads(Path(__file__).with_name("found_by.json").read_text(encoding="utf-8"))
+FOUND_BY = read_table()
 SEEDS = {name: found for name, found in FOUND_BY.items() if isinstance(found, int)}
 TESTS = {name: found for name, found in FOUND_BY.items() if isinstance(found, str)}
 
-# Each mutant is built into a copy of a process that has read the program and started pytest, but has read no test yet.
+# Applies each mutant in a fork of a process that has imported the package and started pytest, but collected no test.
 # pytest warns that it can't rewrite the package's assertions any more.
 WITH_MUTANTS = """
 import contextlib, gc, json, os, sys
@@ -51,27 +51,42 @@ os._exit(0)
 def test_the_table_names_what_finds_each_mutant() -> None:
     names = [mutant.name for mutant in MUTANTS]
 
-    assert list(FOUND_BY) == names, "run `make mutants`, which writes tests/simulation/found_by.json"
+    assert sorted(FOUND_BY) == sorted(names), "name a test in found_by.json, or run `make mutants MUTANTS=NAME`"
 
 
+def test_the_named_tests_exist() -> None:
+    for found in TESTS.values():
+        file, test = found.partition("[")[0].split("::")
+
+        assert f"def {test}(" in (ROOT / "tests" / f"{file}.py").read_text(encoding="utf-8"), found
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3000)
 @pytest.mark.parametrize("name", SEEDS)
-def test_a_mutant_is_found_by_its_seed(name: str) -> None:
-    """test_smoke_seeds.py plays the same seed with the right code, which passes."""
-    report = run(SEEDS[name], mutant=name)
-
-    assert report.failures, f"seed {SEEDS[name]} doesn't find {name} any more: run `make mutants`, which finds another"
+def test_a_mutant_is_found_by_a_seed(name: str) -> None:
+    """If the recorded seed no longer finds the mutant, the test searches. `make mutants` records the new seed."""
+    assert find_seed(name) is not None
 
 
-def test_the_other_mutants_break_their_tests(tmp_path: Path) -> None:
-    paths = {name: f"{ROOT}/tests/{found.replace('::', '.py::')}" for name, found in TESTS.items()}
+@pytest.fixture(scope="module")
+def outputs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the output of each selected mutant's test, run with the mutant applied."""
+    folder = tmp_path_factory.mktemp("mutants")
+    selected = {item.name for item in request.session.items}
+    names = [name for name in TESTS if f"{test_a_mutant_breaks_its_test.__name__}[{name}]" in selected]
+    paths = {name: f"{ROOT}/tests/{TESTS[name].replace('::', '.py::')}" for name in names}
+    subprocess.run([sys.executable, "-c", WITH_MUTANTS, json.dumps(paths), folder], cwd=ROOT, check=True)
+    return folder
 
-    subprocess.run([sys.executable, "-c", WITH_MUTANTS, json.dumps(paths), tmp_path], cwd=ROOT, check=True)
 
-    said = {name: (tmp_path / name).read_text() for name in TESTS}
-    unbroken = {
-        name: said[name] for name in TESTS if f"\nFAILED tests/{TESTS[name].replace('::', '.py::')}" not in said[name]
-    }
-    assert not unbroken, "\n".join(f"{name} doesn't break {TESTS[name]}: {text}" for name, text in unbroken.items())
+@pytest.mark.long
+@pytest.mark.timeout(3000)
+@pytest.mark.parametrize("name", TESTS)
+def test_a_mutant_breaks_its_test(name: str, outputs: Path) -> None:
+    output = (outputs / name).read_text()
+
+    assert f"\nFAILED tests/{TESTS[name].replace('::', '.py::')}" in output, output
 
 
 def test_there_are_many_and_each_has_a_name_of_its_own() -> None:

@@ -1,4 +1,4 @@
-"""What does a run hand back, and can a failed one be played again?"""
+"""Reports of simulated runs, and the replay of a failed run."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does the simulated disk lose what a power cut may take, and nothing else?"""
+"""The simulated disk loses only what a power failure can lose."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Disks fill up: who goes on doing what, and is anybody needed to set it right again?"""
+"""What a cluster serves while disks are full, and how it recovers."""
 
 import pytest
 

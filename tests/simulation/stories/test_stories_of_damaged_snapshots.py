@@ -1,4 +1,4 @@
-"""What becomes of a node whose snapshot has gone bad on its disk? The others' states are whole, or they aren't."""
+"""Recovery of a node whose snapshot is corrupt, with and without intact peers."""
 
 from random import Random
 

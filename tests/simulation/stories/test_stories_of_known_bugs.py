@@ -1,4 +1,4 @@
-"""Do we lose what others lost? Power cuts at each acknowledgement, restarts under load, messages of long ago."""
+"""Bugs known from other systems: power failures after acknowledgements, restarts under load, stale messages."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Who comes back after others went on without it: is it known for what it is, and does it get what it lacks?
+"""A node that returns after a long absence is identified correctly and catches up.
 
 Each story was played by somebody who looked for trouble, and lost a write or stopped a cluster then.
 """

@@ -11,6 +11,7 @@ from aegis_replication.simulation.mutants.objects import OBJECTS
 from aegis_replication.simulation.mutants.offline import OFFLINE
 from aegis_replication.simulation.mutants.own_state import OWN_STATE
 from aegis_replication.simulation.mutants.reads import READS
+from aegis_replication.simulation.mutants.regressions import REGRESSIONS
 from aegis_replication.simulation.mutants.shards import SHARDS
 from aegis_replication.simulation.mutants.splits import SPLITS
 from aegis_replication.simulation.mutants.stamps import STAMPS
@@ -36,6 +37,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *SHARDS,
     *SPLITS,
     *TRANSACTIONS,
+    *REGRESSIONS,
 )
 
 

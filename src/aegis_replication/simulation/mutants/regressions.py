@@ -1,0 +1,40 @@
+"""Mutants that reintroduce bugs which simulated runs once found."""
+
+from typing import Any
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.configuration import ConfigurationStack
+from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
+from aegis_replication._core.replica.comparison import Comparison
+from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+
+
+def _keep_next_index(acknowledge: Any, progress: Progress, matched: LogIndex, now_ms: float) -> bool:
+    next_index = progress.next
+    has_advanced: bool = acknowledge(progress, matched, now_ms)
+    if progress.mode is SNAPSHOT:
+        progress.next = next_index
+    return has_advanced
+
+
+def _know_only_current_members(knows: Any, stack: ConfigurationStack, node: NodeId, incarnation: int) -> bool:
+    return node in stack.current.members and knows(stack, node, incarnation)
+
+
+REGRESSIONS = (
+    Mutant(
+        "next_index_not_advanced",
+        "an acknowledgement during a snapshot transfer doesn't advance the follower's next index",
+        (around(Progress, "acknowledge", _keep_next_index),),
+    ),
+    Mutant(
+        "removed_digest_kept",
+        "a state comparison keeps the digest of a node that is removed and added again",
+        (instead(Comparison, "forget_removed", lambda comparison, members: None),),
+    ),
+    Mutant(
+        "leaving_voter_unknown",
+        "a voter treats its data directory as unknown while its removal is uncommitted",
+        (around(ConfigurationStack, "knows", _know_only_current_members),),
+    ),
+)

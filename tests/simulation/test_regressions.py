@@ -1,0 +1,66 @@
+"""Scripted tests for bugs that simulated runs found. Each bug is also a mutant, which must break its test."""
+
+import pytest
+
+from aegis_replication._core.consensus.bootstrap import Bootstrap
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._core.consensus.messages import AppendReply, RequestVote
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.progress import SNAPSHOT
+from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication.log import EntryId
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation.cluster import GROUP
+from tests.support.raft_replicas import CONFIGURATION, elected, entry, only, replica, settle, snapshot_meta, time_out
+
+
+@pytest.mark.parametrize("acknowledged", [(15,), (5, 10, 15)], ids=["one", "several after a slow flush"])
+def test_late_acknowledgement_during_a_snapshot_advances_the_next_index(acknowledged: tuple[int, ...]) -> None:
+    entries = [entry(2, index) for index in range(21, 31)]
+    raft = elected(entries=entries, base=EntryId(2, 20), snapshot=snapshot_meta(2, 20))
+    settle(raft)
+    progress = raft.current_role.replication.progress["b"]
+    progress.start_probing(2, 0.0)  # the appends to b timed out, and the log has been compacted since
+    progress.start_snapshot(0.0)
+
+    for index in acknowledged:
+        raft.step("b", AppendReply(raft.term, 0, matched=index))
+
+    assert (progress.mode, progress.match, progress.next) == (SNAPSHOT, 15, 16)
+
+
+def test_node_replaced_during_a_comparison_is_not_blamed_for_its_old_state() -> None:
+    cluster = Cluster(5, seed=5, compare_every_ms=2_000.0)
+    assert cluster.administer(Transfer("a"))
+    cluster.put("k", "v")
+    cluster.alter_state("c")
+    cluster.pause("e")  # the comparison stays open while it waits for this node
+    comparison = cluster.hosts["a"].replica(GROUP).comparison
+    cluster.wait_until(lambda: comparison._current and comparison._current.answers.get("c"), "digest of c")
+    ongoing = comparison._current
+
+    assert cluster.administer(Remove("c"))
+    cluster.wipe("c")
+    cluster.start("c")
+    assert cluster.administer(AddLearner("c", "c.test:7481"))
+    assert comparison._current is ongoing
+    cluster.resume("e")
+    cluster.wait_until(lambda: comparison._current is None, "end of the comparison", within_ms=20_000.0)
+
+    assert comparison.differing == {}
+
+
+def test_once_refused_voter_campaigns_while_its_removal_is_uncommitted() -> None:
+    """Node b lacks the removal, so b needs the vote of a, whose log is longer. Only a can win."""
+    both = make_configuration("ab", incarnations={"a": 1, "b": 2})
+    without_a = make_configuration("b", incarnations={"b": 2})
+    log = [entry(1, at, each.encode(), kind=CONFIGURATION, count=0) for at, each in enumerate((both, without_a), 1)]
+    raft = replica("a", entries=log, voters="ab")
+    raft.peer_infos["a"] = PeerInfo(incarnation=1)
+    bootstrap = raft._state.founding = Bootstrap((), 0.0)
+    bootstrap.is_refused = bootstrap.is_over = True
+
+    time_out(raft)
+
+    assert only(settle(raft), RequestVote)

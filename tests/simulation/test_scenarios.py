@@ -1,0 +1,59 @@
+"""Every scenario can be selected by name or by a mutant, passes, and can be replayed."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.simulation import load_recording, mutants, replay, run, save_recording
+from aegis_replication.simulation.scenarios import SCENARIOS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario_passes_and_repeats_exactly(name: str) -> None:
+    report = run(0, scenario=name)
+
+    assert report.is_good, "\n".join(map(str, report.failures))
+    assert any(report.faults.values())
+    assert run(0, scenario=name) == report
+
+
+def test_mutant_selects_its_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
+    mutant = mutants.find("reply_before_commit")._replace(scenario="backpressure")
+    monkeypatch.setattr(mutants, "MUTANTS", (mutant,))
+
+    assert run(0, mutant=mutant.name).scenario == "backpressure"
+
+
+def test_recording_replays_its_scenario(tmp_path: Path) -> None:
+    report = run(0, scenario="stale-acks", mutant="reply_before_commit")
+    save_recording(tmp_path / "run.json", report)
+
+    assert replay(load_recording(tmp_path / "run.json")) == report.failures[0]
+
+
+def test_recording_without_a_scenario_name_is_replayed(tmp_path: Path) -> None:
+    path = tmp_path / "run.json"
+    recording = save_recording(path, run(0, shards=2, mutant="reply_before_commit"))
+    fields = json.loads(path.read_bytes())
+    del fields["scenario"]
+    path.write_text(json.dumps(fields))
+
+    assert replay(load_recording(path)) == recording.violation
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"scenario": "nonsense"}, "choose one of replication"),
+        ({"scenario": "shards", "crdt": True}, "can't be combined"),
+        ({"crdt": True, "shards": 3}, "have no shards"),
+        ({"scenario": "altered-state", "machine": "shop:Inventory"}, "leave the machine out"),
+    ],
+)
+def test_conflicting_arguments_are_refused(arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
+        run(0, **arguments)
