@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from test_backup_of_shards import machines_in, restore
 
 import aegis_replication as aegis
 from aegis_replication._client.transactions.resolution import TransactionResolver
@@ -18,6 +17,7 @@ from aegis_replication.cluster import Cluster
 from tests.support.stored_shards import KEYS, _quick_disks, at_rest, started, unnoted_splits  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
+from tests.unit.server.test_backup_of_shards import machines_in, restore
 
 EPOCH_SECONDS = 1_800_000_000
 SOME_KEYS = [*KEYS][:8]
