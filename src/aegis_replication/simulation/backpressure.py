@@ -12,7 +12,7 @@ PRESSURE: Final = "pressure"
 COUNTED: Final = ("followers_hung", "command_refused")
 
 
-class Pressure:
+class Overload:
     """Pauses a leader's followers while clients send the leader far more than its limit."""
 
     __slots__ = ("_cluster", "_later", "_random")

@@ -15,7 +15,7 @@ from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, SimulatedDisk
 from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
-from aegis_replication.simulation.operator import RawRequest, Task, Wish
+from aegis_replication.simulation.operator import OperatorRequest, RawRequest, Task
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
@@ -31,7 +31,7 @@ def are_taken(groups: int, random: Random) -> bool:
     return groups == 1 and random.random() < 0.15
 
 
-class Clerk:
+class BackupClient:
     """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
 
     # fmt: off
@@ -132,25 +132,25 @@ class Clerk:
             )
 
 
-def begin_anew(cluster: Cluster, clerk: Clerk, workload: Workload, random: Random) -> None:
+def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Workload, random: Random) -> None:
     """Retire all nodes and restore the newest backup, with its state and sessions, into a new cluster.
 
     Raises InvariantBroken if the restore is wrong, for example if a retried command is applied again.
     """
-    if clerk.newest is None:
+    if backup_client.newest is None:
         return
-    answered = _last_of_each_session(cluster, clerk.newest)
+    answered = _last_of_each_session(cluster, backup_client.newest)
     for name in cluster.nodes:
         cluster.retire(name)
     issued = lifts.highest_version(cluster)
     cluster.upgrade_all()
-    cluster.watch.go_back(GROUP, clerk.newest.index)
-    first = _restore(cluster, clerk, clerk.newest, random)
+    cluster.watch.go_back(GROUP, backup_client.newest.index)
+    first = _restore(cluster, backup_client, backup_client.newest, random)
     cluster.recover()
-    _check_state(cluster, workload, clerk.newest)
+    _check_state(cluster, workload, backup_client.newest)
     lifts.check_next_version(cluster, issued)
     second = cluster.add_node()
-    requests: list[Wish] = [RawRequest(wire.COMMAND, command) for command in answered]
+    requests: list[OperatorRequest] = [RawRequest(wire.COMMAND, command) for command in answered]
     requests.append(AddLearner(second.node, second.introduction.peer_address, promote=True))
     operator = cluster.add_operator()
     for request in requests:
@@ -174,7 +174,7 @@ def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
     return list(newest.values())
 
 
-def _restore(cluster: Cluster, clerk: Clerk, snapshot: EntryId, random: Random) -> NodeId:
+def _restore(cluster: Cluster, backup_client: BackupClient, snapshot: EntryId, random: Random) -> NodeId:
     """Restore the backup on a new host, start it as the first node, and return its name."""
     host = cluster.add_node()
     cluster.wipe(host.node)
@@ -186,14 +186,14 @@ def _restore(cluster: Cluster, clerk: Clerk, snapshot: EntryId, random: Random) 
         now_ms=WALL_EPOCH_MS + int(cluster.clock.now_ms),
         random=random,
         same_cluster=True,
-        files=clerk.disk,
+        files=backup_client.disk,
         segment_bytes=cluster.segment_bytes,
     )
-    clerk.disk.cut_power("unsynced")
+    backup_client.disk.cut_power("unsynced")
     shadow = cluster.watch.durability.shadow(host.node, GROUP)
     shadow.hard_state = HardState(snapshot.term)
     shadow.name_snapshot(snapshot)
-    host.renew(clerk.disk, restored.incarnation)
+    host.renew(backup_client.disk, restored.incarnation)
     lifts.start_with_power_cuts(cluster, host.node)
     return host.node
 

@@ -16,7 +16,7 @@ from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.records import HEADER_BYTES
 
 
-class Rot:
+class BitRot:
     """Corrupts the disks of nodes, always leaving an intact copy of the data that must be recovered."""
 
     __slots__ = ("_cluster", "_random", "struck")
@@ -203,4 +203,4 @@ def _snapshots(host: Host) -> dict[str, int]:
     return {path: size for path, size in files.items() if path.endswith(".snap") and size}
 
 
-STRIKES: dict[str, Callable[[Rot], None]] = {"damage": Rot.damage, "rot": Rot.rot}
+INJECTORS: dict[str, Callable[[BitRot], None]] = {"damage": BitRot.damage, "rot": BitRot.rot}

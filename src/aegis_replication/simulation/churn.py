@@ -226,7 +226,7 @@ class Churn:
             self.wiped = None
 
 
-STRIKES: dict[str, Callable[[Churn], None]] = {
+INJECTORS: dict[str, Callable[[Churn], None]] = {
     "change_members": Churn.change_members,
     "transfer_leader": Churn.transfer_leader,
     "wipe": Churn.wipe,
@@ -248,6 +248,6 @@ def with_churn(plan: Plan, random: Random) -> Plan:
             return msgspec.structs.replace(plan, priorities=priorities)
         return plan
     kinds = tuple(kind for kind in plan.kinds if random.random() < 0.5)
-    churn = tuple(kind for kind in STRIKES if random.random() < 0.7) or tuple(STRIKES)
+    churn = tuple(kind for kind in INJECTORS if random.random() < 0.7) or tuple(INJECTORS)
     # Repeat the kinds so that changes often overlap.
     return msgspec.structs.replace(plan, groups=1, kinds=(*kinds, *churn, *churn, "change_members", *churn))

@@ -41,7 +41,7 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
     Many of the remaining runs have maximum drift and no other faults, because other faults usually end a lease before a
     bug could show.
     """
-    has_churn = bool(set(others) & churn.STRIKES.keys())
+    has_churn = bool(set(others) & churn.INJECTORS.keys())
     if random.random() < (0.75 if has_churn else 0.4):
         return ClockPlan()
     is_alone = not has_churn and random.random() < 0.6
@@ -50,7 +50,7 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
         is_alone=is_alone,
         clock_error=CLOCK_ERROR if is_alone else random.choice((0.0, 0.01, CLOCK_ERROR, CLOCK_ERROR)),
         reads_elsewhere=random.choice((0.4, 0.8) if is_alone else (0.0, 0.4, 0.8)),
-        kinds=(1 if has_churn else 4) * tuple(kind for kind in STRIKES if random.random() < 0.75),
+        kinds=(1 if has_churn else 4) * tuple(kind for kind in INJECTORS if random.random() < 0.75),
     )
     if not is_alone:
         return plan
@@ -282,7 +282,7 @@ class ClockFaults:
         return self._random.choice(leading) if leading else None
 
 
-STRIKES: dict[str, Callable[[ClockFaults], None]] = {
+INJECTORS: dict[str, Callable[[ClockFaults], None]] = {
     "drift": ClockFaults.drift,
     "stall": ClockFaults.stall,
     "overtake": ClockFaults.overtake,

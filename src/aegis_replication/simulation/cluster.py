@@ -29,7 +29,7 @@ from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, Simulated
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.host_settings import HostSettings
 from aegis_replication.simulation.network import CALM, Network, Weather
-from aegis_replication.simulation.operator import Operator, Task, Wish
+from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
@@ -232,7 +232,7 @@ class Cluster:
         operator = self.operators[index] = Operator(index, group, self.clock, lambda: self.nodes, self._send)
         return operator
 
-    def administer(self, request: Wish, *, within_ms: float = 10_000.0) -> bool:
+    def administer(self, request: OperatorRequest, *, within_ms: float = 10_000.0) -> bool:
         """Request a membership change or a leadership transfer, and let time pass until it has ended.
 
         Returns whether it was done; False means that it was refused. Raises Unavailable after `within_ms`.

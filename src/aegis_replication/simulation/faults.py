@@ -10,20 +10,20 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.log import EntryId
 from aegis_replication.simulation import churn as churning
 from aegis_replication.simulation import clocks, links
-from aegis_replication.simulation.backpressure import PRESSURE, Pressure
-from aegis_replication.simulation.bit_rot import Rot
+from aegis_replication.simulation.backpressure import PRESSURE, Overload
+from aegis_replication.simulation.bit_rot import BitRot
 from aegis_replication.simulation.churn import Churn
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.clocks import ClockFaults, ClockPlan
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import LOG, DiskSpeed
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.isolated_leader import SOLITUDE, Solitude
+from aegis_replication.simulation.isolated_leader import SOLITUDE, IsolatedLeader
 from aegis_replication.simulation.links import LinkFaults
 from aegis_replication.simulation.older_copies import OLDER_COPY, OlderCopies
 from aegis_replication.simulation.plan import HEAVY, KINDS, Plan
 from aegis_replication.simulation.sectors import SECTOR_BYTES
-from aegis_replication.simulation.stale_acks import ECHO, Echoes
+from aegis_replication.simulation.stale_acks import ECHO, StaleAcks
 from aegis_replication.simulation.transfers import TransferFaults, TransferPlan
 from aegis_replication.simulation.workload import Client
 
@@ -60,12 +60,12 @@ class Nemesis:
         self._later = self._agenda.later
         self.churn = Churn(cluster, cluster.clock.random("churn"))
         self.clocks = ClockFaults(cluster, clock_plan, cluster.clock.random("clock faults"))
-        self.rot = Rot(cluster, cluster.clock.random("rot"))
+        self.rot = BitRot(cluster, cluster.clock.random("rot"))
         self.transfers = TransferFaults(cluster, transfers, cluster.clock.random("transfer faults"), self.rot)
-        self.echoes = Echoes(cluster, cluster.clock.random("echoes"))
+        self.echoes = StaleAcks(cluster, cluster.clock.random("echoes"))
         self.older_copies = OlderCopies(cluster, cluster.clock.random("older copies"))
-        self.pressure = Pressure(cluster, cluster.clock.random("pressure"), self._later)
-        self.solitude = Solitude(cluster, cluster.clock.random("solitude"), self._later, self.churn)
+        self.pressure = Overload(cluster, cluster.clock.random("pressure"), self._later)
+        self.solitude = IsolatedLeader(cluster, cluster.clock.random("solitude"), self._later, self.churn)
         self.links = LinkFaults(
             cluster, plan, self.random, victim=self._victim, later=self._later, alone=self._corrupt_tail
         )
@@ -98,12 +98,12 @@ class Nemesis:
     def _inject_now(self) -> None:
         kind = self.random.choices(self._kinds, self._weights)[0]
         self.cluster.trace.note("nemesis", kind)
-        if kind in churning.STRIKES:
-            churning.STRIKES[kind](self.churn)
-        elif kind in clocks.STRIKES:
-            clocks.STRIKES[kind](self.clocks)
-        elif kind in links.STRIKES:
-            links.STRIKES[kind](self.links)
+        if kind in churning.INJECTORS:
+            churning.INJECTORS[kind](self.churn)
+        elif kind in clocks.INJECTORS:
+            clocks.INJECTORS[kind](self.clocks)
+        elif kind in links.INJECTORS:
+            links.INJECTORS[kind](self.links)
         elif kind == ECHO:
             self.echoes.begin()
         elif kind == PRESSURE:
@@ -358,6 +358,6 @@ _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "client_crash": Nemesis._client_crash,
 }
 
-assert {*_INJECTORS, *links.STRIKES} == {*KINDS}, (
-    f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS, *links.STRIKES]}"
+assert {*_INJECTORS, *links.INJECTORS} == {*KINDS}, (
+    f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS, *links.INJECTORS]}"
 )

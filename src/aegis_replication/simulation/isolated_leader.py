@@ -13,7 +13,7 @@ SOLITUDE: Final = "solitude"
 COUNTED: Final = ("leader_forsaken",)
 
 
-class Solitude:
+class IsolatedLeader:
     """Isolates a leader from its peers but not its clients, and changes the membership meanwhile."""
 
     __slots__ = ("_churn", "_cluster", "_is_under_way", "_later", "_random")

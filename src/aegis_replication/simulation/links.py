@@ -35,7 +35,7 @@ class LinkFaults:
         self._victim, self._later, self._alone = victim, later, alone
         self._timeout_ms = plan.config().election_timeout_max_ms
 
-    def _some_ms(self) -> float:
+    def _draw_duration_ms(self) -> float:
         """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
         return self._timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
 
@@ -48,13 +48,13 @@ class LinkFaults:
         self._random.shuffle(nodes)
         cut = self._random.randint(1, max(1, len(nodes) - 1))
         self._cluster.partition(nodes[:cut], nodes[cut:])
-        self._later(2.0 * self._some_ms(), self._heal_all)
+        self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
     def isolate(self) -> None:
         """Cut all links between one node and its peers."""
         if host := self._victim():
             self._cluster.isolate(host.node)
-            self._later(2.0 * self._some_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
     def lonely_leader(self) -> None:
         """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
@@ -72,7 +72,7 @@ class LinkFaults:
             self._later(self._timeout_ms * (2.0 + 3.0 * self._random.random()), self._press, host)
             if self._random.random() < 0.6:  # so that it is still writing when its tail is truncated
                 host.disk.speed = DiskSpeed(self._timeout_ms * (1.0 + 5.0 * self._random.random()))
-                self._later(10.0 * self._timeout_ms, self._quick_disk, host)
+                self._later(10.0 * self._timeout_ms, self._reset_disk_speed, host)
             self._later(self._timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
             self._later(self._timeout_ms * (3.0 + 5.0 * self._random.random()), self._heal_all)
 
@@ -94,7 +94,7 @@ class LinkFaults:
                 self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
             if not is_mute:
                 self._press(host)  # only a later leader can commit these requests
-            self._later(2.0 * self._some_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
     def ring(self) -> None:
         """Connect each node only to its two neighbours, so that no node reaches all others."""
@@ -104,7 +104,7 @@ class LinkFaults:
             for position, node in enumerate(nodes):
                 for step in range(2, len(nodes) - 1):
                     self._cluster.network.cut(node, nodes[(position + step) % len(nodes)], kind="partition_ring")
-            self._later(2.0 * self._some_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
     def flap(self) -> None:
         """Cut and restore one link repeatedly."""
@@ -120,7 +120,7 @@ class LinkFaults:
             else:
                 network.cut(source, target, kind="link_flapping")
         if left > 1:
-            self._later(self._some_ms() / 3.0, self._toggle, one, other, left - 1)
+            self._later(self._draw_duration_ms() / 3.0, self._toggle, one, other, left - 1)
         else:
             self._heal_all()
 
@@ -130,7 +130,7 @@ class LinkFaults:
             one, other = self._random.sample(self._cluster.nodes, 2)
             extra_ms = self._random.choice((20.0, 100.0, 400.0))
             self._cluster.network.slow(one, other, extra_ms)
-            self._later(self._some_ms() * 2.0, self._cluster.network.slow, one, other, 0.0)
+            self._later(self._draw_duration_ms() * 2.0, self._cluster.network.slow, one, other, 0.0)
 
     def storm(self) -> None:
         """Drop, duplicate and delay packets on all links."""
@@ -141,16 +141,16 @@ class LinkFaults:
             duplicate=self._random.choice((0.0, 0.2, 0.5)),
             straggle=self._random.choice((0.0, 0.1, 0.3)),
         )
-        self._later(self._some_ms() * 2.0, self._end_storm)
+        self._later(self._draw_duration_ms() * 2.0, self._end_storm)
 
     def _end_storm(self) -> None:
         self._cluster.network.weather = self._plan.weather
 
-    def _quick_disk(self, host: Host) -> None:
+    def _reset_disk_speed(self, host: Host) -> None:
         host.disk.speed = DiskSpeed(self._plan.flush_ms)
 
 
-STRIKES: dict[str, Callable[[LinkFaults], None]] = {
+INJECTORS: dict[str, Callable[[LinkFaults], None]] = {
     "partition": LinkFaults.partition,
     "isolate": LinkFaults.isolate,
     "lonely_leader": LinkFaults.lonely_leader,

@@ -27,7 +27,7 @@ class RawRequest(NamedTuple):
     body: bytes
 
 
-Wish: TypeAlias = AdminRequest | RawRequest
+OperatorRequest: TypeAlias = AdminRequest | RawRequest
 
 
 class Task:
@@ -35,7 +35,9 @@ class Task:
 
     __slots__ = ("begun_ms", "must", "on_done", "requests")
 
-    def __init__(self, requests: Sequence[Wish], on_done: Callable[[Any, bool], None], *, must: bool) -> None:
+    def __init__(
+        self, requests: Sequence[OperatorRequest], on_done: Callable[[Any, bool], None], *, must: bool
+    ) -> None:
         self.requests = deque(requests)
         self.on_done = on_done  # (request, whether it was done rather than refused or given up)
         self.must = must
@@ -95,8 +97,8 @@ class Operator:
         self._turn += 1
         if self.target is None:
             self.target = self._random.choice(self._nodes())
-        wish = task.requests[0]
-        kind, body = wish if isinstance(wish, RawRequest) else (wire.ADMIN, encode_admin(wish))
+        request = task.requests[0]
+        kind, body = request if isinstance(request, RawRequest) else (wire.ADMIN, encode_admin(request))
         self._send(self.site, self.target, wire.encode_request(kind, self.group, self._turn, body))
         self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._turn)
 

@@ -98,7 +98,7 @@ class ReplicationRun(Run):
         self.cluster = Cluster(
             plan.nodes,
             seed=seed,
-            config=transfers.quick_to_forget(plan.config(), transfer_plan).replace(
+            config=transfers.with_transfer_settings(plan.config(), transfer_plan).replace(
                 format_highest=upgrade_plan.format_highest
             ),
             groups=groups,
@@ -121,7 +121,9 @@ class ReplicationRun(Run):
         self.nemesis = Nemesis(self.cluster, plan, self.clocks, transfer_plan)
         self.upgrades = Upgrades(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
         are_backed_up = not variant and backups.are_taken(plan.groups, Random(f"{seed}/away"))
-        self.clerk = backups.Clerk(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
+        self.backup_client = (
+            backups.BackupClient(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
+        )
         choose = elsewhere(self.workload.choose, self.clocks.reads_elsewhere)
         for index in range(1, plan.clients + 1):
             self.cluster.add_client(
@@ -143,8 +145,8 @@ class ReplicationRun(Run):
         """Run the nemesis, upgrades, backups and the variant's script for the planned duration."""
         self.nemesis.begin()
         self.upgrades.begin()
-        if self.clerk is not None:
-            self.clerk.begin()
+        if self.backup_client is not None:
+            self.backup_client.begin()
         if self.variant is not None:
             self._after_recovery = self.variant.script(self.cluster)
         self.cluster.run(self.plan.duration_ms)
@@ -155,8 +157,8 @@ class ReplicationRun(Run):
         clients = [client for client in cluster.clients.values() if client.index > 0]
         self.nemesis.dismiss()
         cluster.network.is_orderly = True  # healed, a link is a TCP connection again
-        if self.clerk is not None:
-            self.clerk.end()
+        if self.backup_client is not None:
+            self.backup_client.end()
         self.upgrades.settle()
         self._repair()
         self._recover_under_load()
@@ -177,8 +179,8 @@ class ReplicationRun(Run):
             cluster.ask(ask)
         cluster.check()
         self.upgrades.judge()
-        if self.clerk is not None:
-            backups.begin_anew(cluster, self.clerk, self.workload, cluster.clock.random("restored"))
+        if self.backup_client is not None:
+            backups.restore_cluster(cluster, self.backup_client, self.workload, cluster.clock.random("restored"))
         elif disaster_recovery.is_tried(self.plan.groups, Random(f"{self.seed}/last resort")):
             disaster_recovery.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
 
@@ -206,10 +208,12 @@ class ReplicationRun(Run):
             self.cluster.recover(within_ms=RECOVERY_MS)
 
     def _wait_for_answers(self) -> None:
-        clients, clerk = self.cluster.clients.values(), self.clerk
+        clients, backup_client = self.cluster.clients.values(), self.backup_client
         try:
             self.cluster.wait_until(
-                lambda: (clerk is None or clerk.is_idle) and not any(client.pending for client in clients),
+                lambda: (
+                    (backup_client is None or backup_client.is_idle) and not any(client.pending for client in clients)
+                ),
                 "answer",
                 within_ms=RECOVERY_MS,
             )

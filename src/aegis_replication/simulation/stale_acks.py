@@ -14,7 +14,7 @@ ECHO: Final = "echo"
 COUNTED: Final = ("acknowledgement_echoed",)
 
 
-class Echoes:
+class StaleAcks:
     """Captures a follower's messages to a minority leader, and replays them when that node leads in a later term.
 
     The two nodes accumulate a tail that the majority later overwrites. Clients are paused meanwhile, so the new log

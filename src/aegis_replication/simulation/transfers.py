@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol import wire
-from aegis_replication.simulation.bit_rot import Rot
+from aegis_replication.simulation.bit_rot import BitRot
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
@@ -41,7 +41,7 @@ def draw_transfer_plan(random: Random) -> TransferPlan:
     )
 
 
-def quick_to_forget(config: RaftConfig, plan: TransferPlan) -> RaftConfig:
+def with_transfer_settings(config: RaftConfig, plan: TransferPlan) -> RaftConfig:
     """Return `config` with the plan's rate limit and, if the plan is active, aggressive log compaction."""
     config = config.replace(snapshot_bytes_per_second=plan.bytes_per_second)
     return config.replace(snapshot_threshold=12, trailing_entries=0) if plan.is_active else config
@@ -52,7 +52,7 @@ class TransferFaults:
 
     __slots__ = ("_agenda", "_cluster", "_later", "_rot_random", "_plan", "_random", "_rot")
 
-    def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: Rot) -> None:
+    def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: BitRot) -> None:
         self._cluster, self._plan, self._random, self._rot = cluster, plan, random, rot
         self._rot_random = cluster.clock.random("rot in what is sent")
         self._agenda = Agenda(cluster.clock)

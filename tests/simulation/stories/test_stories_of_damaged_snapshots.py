@@ -7,7 +7,7 @@ import pytest
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.simulation import Cluster
-from aegis_replication.simulation.bit_rot import Rot
+from aegis_replication.simulation.bit_rot import BitRot
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 SNAPSHOTS = "disk/data/snapshots"
@@ -199,7 +199,7 @@ def test_a_damaged_entry_that_is_in_the_leaders_snapshot_only_is_repaired_though
     cluster.run(200)
     host.disk.full = False
     forgotten = cluster.hosts[leader].replica(1).raft.log.base.index
-    path, offset, _ = Rot(cluster, Random(1))._entries(host, 1)[forgotten - 2]
+    path, offset, _ = BitRot(cluster, Random(1))._entries(host, 1)[forgotten - 2]
     cluster.crash(node, losing="nothing")
     cluster.crash(next(each for each in cluster.nodes if each not in (leader, node)))
     host.disk.flip(path, offset, 1)

@@ -19,7 +19,7 @@ _Script: TypeAlias = Generator[Mapping[NodeId, ask.BackupRequest], dict[NodeId, 
 """Yields a request for each of some nodes, and is sent the answers that came within a period. {} lets a period pass."""
 
 
-class ShardClerk(Operator):
+class ShardBackupClient(Operator):
     """Takes one backup after another, as `Client.backup` does. At times it is slow, or dies during the pause."""
 
     __slots__ = ("_answers", "_asked", "_cluster", "_script")

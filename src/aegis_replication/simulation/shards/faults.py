@@ -8,11 +8,11 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.protocol.management import MoveReplica, Rebalance, SetNodeState, SplitShard
-from aegis_replication.simulation.bit_rot import Rot
+from aegis_replication.simulation.bit_rot import BitRot
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster_state import holding, running
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.operator import Operator, Task, Wish
+from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
 from aegis_replication.simulation.shards.invariants import Step
 
@@ -64,11 +64,11 @@ class ShardFaults:
         "split_keys",
     )
 
-    def __init__(self, cluster: ShardedCluster, random: Random, rot: Rot) -> None:
+    def __init__(self, cluster: ShardedCluster, random: Random, rot: BitRot) -> None:
         self._cluster, self._random, self._rot = cluster, random, rot
         self._agenda = Agenda(cluster.clock)
         self._operators: list[Operator] = []
-        self._kinds = [ShardFaults.move_and_back, *random.sample(_STRIKES, random.randint(2, 6))]
+        self._kinds = [ShardFaults.move_and_back, *random.sample(_INJECTORS, random.randint(2, 6))]
         # The probability that a node crashes at each kind of step.
         self._crashes = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASHES}
         self._away: list[NodeId] = []  # switched off until the cluster has replaced them
@@ -120,13 +120,13 @@ class ShardFaults:
         members = self._cluster.members.members
         return [node for node in self._cluster.nodes if node in members or not members]
 
-    def _ask(self, kind: str, *requests: Wish, must: bool = False) -> None:
+    def _ask(self, kind: str, *requests: OperatorRequest, must: bool = False) -> None:
         """Have an idle operator ask for `requests` in order, and count a fault of `kind` if the last is granted."""
         operator = next((each for each in self._operators if each.is_idle), None)
         if operator is None:
             self._operators.append(operator := self._cluster.add_operator())
 
-        def count(request: Wish, is_done: bool) -> None:
+        def count(request: OperatorRequest, is_done: bool) -> None:
             self._cluster.faults[kind] += is_done and request is requests[-1]
 
         self._cluster.trace.note("operator", "asks for", list(requests))
@@ -279,7 +279,7 @@ class ShardFaults:
         return is_redundant and all(is_supported(half, (), set(half) - nodes) for half in halves if half)
 
 
-_STRIKES: Final[tuple[Callable[[ShardFaults], None], ...]] = (
+_INJECTORS: Final[tuple[Callable[[ShardFaults], None], ...]] = (
     ShardFaults.add_node,
     ShardFaults.drain,
     ShardFaults.decommission,

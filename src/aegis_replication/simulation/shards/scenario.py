@@ -64,7 +64,7 @@ class ShardedRun(Run):
             zones=random.choice((1, 1, 1, 2, 3)),
             seed=seed,
             machine=subject,
-            config=transfers.quick_to_forget(plan.config(), transfer_plan),
+            config=transfers.with_transfer_settings(plan.config(), transfer_plan),
             weather=plan.weather,
             speed=DiskSpeed(plan.flush_ms),
             flush_aside=plan.flush_aside,
@@ -106,7 +106,7 @@ class ShardedRun(Run):
         self.nemesis.begin()
         self.faults.begin()
         if cluster.clock.random("backups").random() < 0.2:
-            backups.ShardClerk(cluster).begin(self.plan.duration_ms)
+            backups.ShardBackupClient(cluster).begin(self.plan.duration_ms)
         cluster.run(self.plan.duration_ms)
 
     def heal(self) -> None:
@@ -170,5 +170,5 @@ def _draw_clock_plan(random: Random) -> ClockPlan:
         lease=random.random() < 0.6,
         clock_error=random.choice((0.01, CLOCK_ERROR)),
         reads_elsewhere=random.choice((0.0, 0.5)),
-        kinds=tuple(random.sample(list(clocks.STRIKES), 2)),
+        kinds=tuple(random.sample(list(clocks.INJECTORS), 2)),
     )
