@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from aegis_replication import connect
 from aegis_replication._tools.demo.copies import compare_copies
 from tests.support.waiting import start_all
 
@@ -77,9 +78,10 @@ async def test_a_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, 
 
     async with loaded(cluster, SEED) as load:
         await load.wait_more(500)
-        load.end()
-        await asyncio.to_thread(cluster.kill_all)
-        await asyncio.to_thread(start_all, cluster)
-        lost = await load.find_lost()
+        await load.finish()
+    await asyncio.to_thread(cluster.kill_all)
+    await asyncio.to_thread(start_all, cluster)
 
-    assert lost != []
+    # These nodes lose the cluster's identity too, so the client of the load would refuse them.
+    async with connect(cluster.url, timeout=60) as db:
+        assert None in await db.get_many(list(load.written))

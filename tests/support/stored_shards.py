@@ -8,9 +8,11 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.sharding import splits
+from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.offline import restoring
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage import flush
+from aegis_replication.storage.backup_file import BackupReader
 from aegis_replication.storage.directory import DirectoryStorage
 
 KEYS = {b"key %d" % number: b"value %d" % number for number in range(60)}
@@ -51,3 +53,16 @@ async def started(directory, *names, **options):
             )
             await stack.enter_async_context(db)
         yield db
+
+
+async def restore(file, directory, *names):
+    options = {"cluster": "local", "same_cluster": True, "nodes": names}
+    return [await aegis.restore(file, directory / name, node_id=name, **options) for name in names]
+
+
+def machines_in(file):
+    with BackupReader(str(file)) as backup:
+        for shard in backup.parts.keys() - {0}:
+            machine = shard_machine()
+            machine.restore(backup.pieces(shard))
+            yield machine.inner

@@ -7,13 +7,21 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion, InvalidArgument, Unavailable
 from aegis_replication.storage import backup_file
-from aegis_replication.storage.backup_file import BackupReader
-from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started, unnoted_splits  # noqa: F401
+from tests.support.stored_shards import (  # noqa: F401
+    KEYS,
+    _quick_disks,
+    at_rest,
+    contents,
+    fill,
+    machines_in,
+    restore,
+    started,
+    unnoted_splits,
+)
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -22,19 +30,6 @@ async def take_backup(file, nodes=3, shards=4):
     async with aegis.LocalCluster(nodes, shards=shards, seed=1) as cluster:
         await fill(cluster.client())
         return await cluster.client().backup(file)
-
-
-async def restore(file, directory, *names):
-    options = {"cluster": "local", "same_cluster": True, "nodes": names}
-    return [await aegis.restore(file, directory / name, node_id=name, **options) for name in names]
-
-
-def machines_in(file):
-    with BackupReader(str(file)) as backup:
-        for shard in backup.parts.keys() - {0}:
-            machine = shard_machine()
-            machine.restore(backup.pieces(shard))
-            yield machine.inner
 
 
 def test_a_restored_cluster_knows_only_its_founder(tmp_path):

@@ -14,10 +14,9 @@ from aegis_replication._client.transactions.resolution import TransactionResolve
 from aegis_replication._server.offline.recovering import recover_alone
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
-from tests.support.stored_shards import KEYS, _quick_disks, at_rest, started, unnoted_splits  # noqa: F401
+from tests.support.stored_shards import KEYS, _quick_disks, at_rest, machines_in, restore, started, unnoted_splits  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
-from tests.unit.server.test_backup_of_shards import machines_in, restore
 
 EPOCH_SECONDS = 1_800_000_000
 SOME_KEYS = [*KEYS][:8]
