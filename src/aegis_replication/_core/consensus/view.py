@@ -173,3 +173,7 @@ class ReplicaView:
         """Whether the state at `applied` may answer a read that takes any committed state; see Freshness."""
         term = self._state.log.term_at(applied)
         return term is not None and self._state.freshness.may_show(EntryId(term, applied))
+
+    # The names of earlier releases.
+    handover = leadership_transfer
+    introductions = peer_infos

@@ -219,6 +219,8 @@ class ReplicationEngine:
                 replica.reads.confirm_by_round(leased.queries)
         effects.leased = []
 
+    settle_leased = release_leased  # the name of earlier releases
+
     def _end_bootstrap(self) -> None:
         """Record that this node holds data, so that no group keeps waiting for the other initial voters."""
         self.has_log = True
