@@ -26,8 +26,20 @@ NOT_AN_INTEGER: Final = 8
 REFUSED: Final = 9
 """The command can't be carried out now. It leaves no trace, so its client may send it again."""
 
+BEHIND: Final = 17
+"""The query names a revision that this replica hasn't reached."""
+
 OUTDATED: Final = 18
 """The command was made before its shard split. No attempt of it has changed anything, or ever will."""
+
+COMPACTED: Final = 19
+"""The query needs changes that the history doesn't hold. The detail is a text and the history's floor."""
+
+LEASE_NOT_FOUND: Final = 20
+"""The command attaches a key to a lease that has ended or was never granted. Nothing was changed."""
+
+STAMP_LOGICAL_BITS: Final = 16
+"""A stamp holds a time in ms, shifted left by this many bits, and a counter in the low bits."""
 
 
 class Failure(NamedTuple):

@@ -12,7 +12,14 @@ import msgspec
 from aegis_replication._base.arguments import plain_value, real_number, whole_number
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
-from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, KeyValueLimits
+from aegis_replication.state_machine.limits import (
+    INTEGER_HIGHEST,
+    INTEGER_LOWEST,
+    LEASE_ID_HIGHEST,
+    TTL_MS_MAX,
+    KeyValueLimits,
+    check_between,
+)
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, StrictArray
 
 SESSION_BYTES = 16
@@ -213,6 +220,73 @@ class DeleteRange(Message, frozen=True, tag=6):
             raise InvalidCommand(f"limit = {self.limit}: give 0 (all) or more")
 
 
+class Store(Message, frozen=True, tag=17):
+    """Set `key` to `value` until `lease` ends or `ttl_ms` have passed (both 0: for ever). Result: the new version.
+
+    If the lease doesn't exist, the status is LEASE_NOT_FOUND. A later Put clears the expiry; an Increment keeps it.
+    """
+
+    key: bytes
+    value: bytes
+    lease: int = 0
+    ttl_ms: int = 0
+
+    result = int
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes and the expiry."""
+        limits.check(self.key, self.value)
+        _validate_expiry(self.lease, self.ttl_ms)
+
+
+class CompareAndStore(Message, frozen=True, tag=18):
+    """Compare like CompareAndSet, and write like Store. Result: Swap."""
+
+    key: bytes
+    value: bytes
+    expect: bytes | None = None
+    expect_version: int | None = None
+    lease: int = 0
+    ttl_ms: int = 0
+
+    result = Swap
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes, the comparison and the expiry."""
+        limits.check(self.key, self.value)
+        _validate_comparison(self)
+        _validate_expiry(self.lease, self.ttl_ms)
+
+
+class Touch(Message, frozen=True, tag=19):
+    """Rewrite `key` with its value, no lease and a new ttl (0: none). Result: the new version, or 0 if it is absent."""
+
+    key: bytes
+    ttl_ms: int
+
+    result = int
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return the key, as written."""
+        return Footprint(written=(self.key,))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the size of the key, and the ttl."""
+        limits.check(self.key)
+        _validate_expiry(0, self.ttl_ms)
+
+
 class Condition(StrictArray, frozen=True):
     """What `key` must hold for a batch to be carried out. `expect` and `expect_version` are those of CompareAndSet."""
 
@@ -230,7 +304,7 @@ class Condition(StrictArray, frozen=True):
         _validate_comparison(self)
 
 
-Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteRange
+Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch
 
 
 class Batch(Message, frozen=True, tag=7):
@@ -244,6 +318,11 @@ class Batch(Message, frozen=True, tag=7):
     conditions: tuple[Condition, ...] = ()
 
     result = BatchResult
+
+    @property
+    def needs_tracking(self) -> bool:
+        """Whether any operation needs tracking."""
+        return True in [operation.needs_tracking for operation in self.operations]
 
     def footprint(self) -> Footprint:
         """Return the footprints of all conditions and operations together."""
@@ -270,7 +349,10 @@ Command: TypeAlias = Operation | Batch
 
 
 class Lift(Message, frozen=True, tag=16):
-    """Raise the revision to at least `revision`. Only leaders log it, after a restore or recovery. Result: None."""
+    """Raise the revision to at least `revision`, and begin a new history. Result: None.
+
+    Only leaders log this command, after a restore or recovery.
+    """
 
     revision: int
 
@@ -285,7 +367,15 @@ class Lift(Message, frozen=True, tag=16):
         raise InvalidCommand("only a leader makes a Lift, after a restore or a recovery")
 
 
-def _validate_comparison(condition: CompareAndSet | Condition) -> None:
+def _validate_expiry(lease: int, ttl_ms: int) -> None:
+    """Raise InvalidCommand if a lease id or a ttl is out of bounds, or if both are given."""
+    check_between("lease", lease, 0, LEASE_ID_HIGHEST)
+    check_between("ttl_ms", ttl_ms, 0, TTL_MS_MAX)
+    if lease and ttl_ms:
+        raise InvalidCommand("a key can't have both a lease and a ttl: give one of them")
+
+
+def _validate_comparison(condition: CompareAndSet | CompareAndStore | Condition) -> None:
     """Raise InvalidCommand if a comparison expects nothing, or a negative version."""
     if condition.expect is None and condition.expect_version is None:
         raise InvalidCommand("a comparison without anything to compare: give expect or expect_version (0: absent)")

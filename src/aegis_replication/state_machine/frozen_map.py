@@ -46,7 +46,7 @@ class FrozenMap:
 
     def pieces(self, piece_bytes: int) -> Iterator[list[Row]]:
         """Yield pieces: lists of (key, value, version). A piece ends after the line that passes `piece_bytes`."""
-        lines: list[Row] = []
+        lines: list[Any] = []
         while True:
             size = 0
             for key in self._remaining():

@@ -3,14 +3,18 @@
 An OrderedStore holds the items. The machine's revision rises by one with every command that wrote something. A key's
 version is the revision of its last write. So versions are the same on every replica, and don't depend on the positions
 of entries in the log.
+
+After a Track command, the machine also keeps a history, leases and deadlines. The package `_tracking` holds these.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from types import GeneratorType
 from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
+import xxhash
 
 from aegis_replication.errors import (
     UNDECODABLE,
@@ -22,12 +26,29 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
-from aegis_replication.state_machine.base import INVALID, NOT_AN_INTEGER, STEP_KEYS, Failure, Steps, first_step
+from aegis_replication.state_machine._tracking.commands import TrackingCommands
+from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of, next_item
+from aegis_replication.state_machine._tracking.queries import TrackingQueries
+from aegis_replication.state_machine._tracking.snapshots import freeze_tracked, restore_items, restore_tracked
+from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState
+from aegis_replication.state_machine._tracking.tables import Tables
+from aegis_replication.state_machine.base import (
+    INVALID,
+    LEASE_NOT_FOUND,
+    NOT_AN_INTEGER,
+    STAMP_LOGICAL_BITS,
+    STEP_KEYS,
+    Failure,
+    Machine,
+    Steps,
+    first_step,
+)
 from aegis_replication.state_machine.commands import (
     REPLY_BYTES_MAX,
     Batch,
     BatchResult,
     CompareAndSet,
+    CompareAndStore,
     Condition,
     Count,
     Delete,
@@ -43,26 +64,28 @@ from aegis_replication.state_machine.commands import (
     Query,
     Range,
     Stats,
+    Store,
     Swap,
     Take,
+    Touch,
 )
+from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
 from aegis_replication.state_machine.limits import KeyValueLimits, incremented
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
-from aegis_replication.state_machine.store import OrderedStore, Row, Stored
+from aegis_replication.state_machine.store import Change, OrderedStore, Row, Stored
 
 FORMAT_VERSION: Final = 1
+FORMAT_TRACKED: Final = 5
+"""The snapshot formats without and with tracking. Formats 2 to 4 are the prefixes that shards add."""
 
 PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
 
 
 _ENCODER = msgspec.msgpack.Encoder()
-_QUERY_DECODER: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(Query)
-
-Change: TypeAlias = tuple[bytes, Stored | None, Stored | None]
-"""A key, its item before a write, and its item afterwards. None means that the key is absent."""
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery)
 
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
@@ -76,6 +99,7 @@ class _WriteSet(msgspec.Struct, frozen=True, gc=False):
 
     version: int
     changes: list[Change]
+    is_decided: bool  # the command resolves a committed transaction, so it must not fail
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
@@ -88,14 +112,14 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
-_ROWS_DECODER = msgspec.msgpack.Decoder(list[Row])
+_ROWS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
 
 
 class KeyValueMachine:
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
     `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_delete` and
-    `_delete_range`.
+    `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked snapshot is restored.
     """
 
     __slots__ = (
@@ -109,7 +133,11 @@ class KeyValueMachine:
         "_writes",
         "handlers",
         "kind",
+        "make_tables",
+        "now_ms",
         "store",
+        "term",
+        "tracked",
     )
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
@@ -122,6 +150,9 @@ class KeyValueMachine:
         self._revision = 0
         self._pending: _WriteSet | None = None  # set while `_transact` runs operations
         self._observer: Observer | None = None
+        self.tracked: TrackedState | None = None
+        self.make_tables: Callable[[], Tables] = Tables
+        self.now_ms = self.term = 0  # the Unix time and the term of the last entry
         # What each operation does. A long one returns Steps.
         self._operations: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
@@ -130,10 +161,13 @@ class KeyValueMachine:
             CompareAndSet: self._compare_and_set,
             Increment: self._increment,
             DeleteRange: self._delete_range,
+            Store: self._store,
+            CompareAndStore: self._compare_and_store,
+            Touch: self._touch,
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._writes = self._write_handlers()
-        self._handlers = self._writes | {Lift: self._lift}
+        self._handlers = self._writes | {Lift: self._lift, Track: self._track} | TrackingCommands(self).handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
             GetMany: self._get_many,
@@ -141,6 +175,7 @@ class KeyValueMachine:
             Keys: self._range_keys,
             Count: self._count,
             Stats: self._stats,
+            **TrackingQueries(self).handlers(),
         }
 
     def __len__(self) -> int:
@@ -156,7 +191,16 @@ class KeyValueMachine:
         command.validate(self._limits)
 
     def begin(self, entry: Entry) -> None:
-        """Ignore the entry of the next commands. Nothing here depends on time."""
+        """Record the time and the term of the entry whose commands come next."""
+        self.now_ms, self.term = entry.stamp >> STAMP_LOGICAL_BITS, entry.term
+
+    def is_key_locked(self, key: bytes) -> bool:
+        """Return False: only the machines of shards have locks."""
+        return False
+
+    def remove_keys(self, keys: Sequence[bytes], cause: int) -> Steps:
+        """Delete keys in one revision, in steps. The history records `cause`."""
+        return self._transact(map(Delete, keys), self._revision + 1, removal_cause=cause)
 
     def observe(self, observer: Observer | None) -> None:
         """Report each successful write to `observer`, beginning with the next command. None stops the reports.
@@ -165,6 +209,10 @@ class KeyValueMachine:
         transaction is reported with its reserved version, which may be lower than that of earlier reports.
         """
         self._observer = observer
+        self._rebuild_handlers()
+
+    def _rebuild_handlers(self) -> None:
+        """Replace the handlers of writes after the observer or the tracked state has changed."""
         self._writes = self._write_handlers()
         self._choose_handlers()
 
@@ -174,7 +222,11 @@ class KeyValueMachine:
             self._operations, lambda command: first_step(self._single(command))
         )
         handlers[Batch] = lambda command: first_step(self._batch(command))
-        if self._observer is None:
+        if self._observer is not None:
+            return handlers
+        if self.tracked is not None:
+            handlers[Put] = partial(self._put_tracked, self.tracked)
+        else:
             handlers |= {kind: self._operations[kind] for kind in _DIRECT}
             handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
         return handlers
@@ -185,20 +237,69 @@ class KeyValueMachine:
 
     # --- commands ---
 
-    def _lift(self, command: Lift) -> None:
-        """Raise the revision past the versions that a restore or recovery has lost."""
+    def _lift(self, command: Lift) -> Steps | None:
+        """Raise the revision past the versions that a restore or recovery has lost, and invalidate all cursors."""
         self._revision = max(self._revision, command.revision)
+        if self.tracked is None:
+            return None
+        history = self.tracked.history
+        history.id = make_history_id(history.id, command.revision)
+        return _returning(None, history.trim(self._revision))
 
-    def _put(self, command: Put) -> int:
-        """Set a key; returns its new version."""
+    def _track(self, command: Track) -> None:
+        """Turn tracking on unless it is on. Revision 0 is skipped, because it means "now" in queries."""
+        if self.tracked is None:
+            self._revision = floor = max(self._revision, 1)
+            limits = (command.rows_max, command.bytes_max)
+            self.tracked = TrackedState(self.make_tables(), command.history_id, floor, *limits)
+            self._rebuild_handlers()
+
+    def _put(self, command: Put | Store, lease: int = 0, expires_ms: int = 0) -> int:
+        """Set a key, and return its new version."""
         pending = self._pending
         if pending is None:
             self._revision = version = self._revision + 1
             self.store.put(command.key, (command.value, version))
             return version
-        item = (command.value, pending.version)
+        item: Stored = (command.value, pending.version)
+        if self.tracked is not None:
+            item = next_item(self.store.get(command.key), command.value, pending.version, lease, expires_ms)
         pending.changes.append((command.key, self.store.put(command.key, item), item))
         return pending.version
+
+    def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
+        """Apply and record a single Put. This is a faster equivalent of `_single` for the most common write."""
+        key, history = command.key, tracked.history
+        self._revision = version = self._revision + 1
+        before = self.store.get(key)
+        item = next_item(before, command.value, version)
+        self.store.put(key, item)
+        if before is not None and before[4:] > (0, 0):
+            tracked.reindex(key, before, item)
+        history.append((version, 0, key, before, item, PUT))
+        return _returning(version, history.trim()) if history.trim_step() else version
+
+    def _store(self, command: Store) -> int | Failure:
+        """Set a key with a lease or a ttl, and return its new version."""
+        if self.tracked is None:
+            return NOT_TRACKED
+        if not command.lease or self.tracked.leases.get(command.lease):
+            return self._put(command, command.lease, self.now_ms + command.ttl_ms if command.ttl_ms else 0)
+        if self._pending is not None and self._pending.is_decided:
+            return self._put(command, 0, OVERDUE_MS)
+        return Failure(LEASE_NOT_FOUND, f"lease {command.lease} has ended or was never granted: use a new lease")
+
+    def _compare_and_store(self, command: CompareAndStore) -> Swap | Failure:
+        """Set a key with a lease or a ttl if the comparison holds."""
+        if not self._holds(command):
+            return Swap(False, self._version(command.key))
+        result = self._store(Store(command.key, command.value, command.lease, command.ttl_ms))
+        return result if isinstance(result, Failure) else Swap(True, result)
+
+    def _touch(self, command: Touch) -> int | Failure:
+        """Give a key a new ttl. Return its new version, or 0 if the key is absent."""
+        stored = self.store.get(command.key)
+        return 0 if stored is None else self._store(Store(command.key, stored[0], 0, command.ttl_ms))
 
     def _delete(self, command: Delete | Take) -> Any:
         """Remove a key. For a Take, returns its item or None; for a Delete, its version or 0."""
@@ -209,7 +310,7 @@ class KeyValueMachine:
             self._revision += 1
         else:
             self._pending.changes.append((command.key, stored, None))
-        return stored if type(command) is Take else stored[1]
+        return stored[:2] if type(command) is Take else stored[1]
 
     def _compare_and_set(self, command: CompareAndSet) -> Swap:
         """Set or remove a key if it is as expected."""
@@ -221,9 +322,9 @@ class KeyValueMachine:
         self._delete(Delete(key))
         return Swap(True, 0)
 
-    def _holds(self, condition: CompareAndSet | Condition) -> bool:
+    def _holds(self, condition: CompareAndSet | CompareAndStore | Condition) -> bool:
         """Whether a key has the value and the version that are expected of it."""
-        value, version = self.store.get(condition.key) or (None, 0)
+        value, version = (self.store.get(condition.key) or (None, 0))[:2]
         return (condition.expect is None or condition.expect == value) and (
             condition.expect_version is None or condition.expect_version == version
         )
@@ -243,7 +344,7 @@ class KeyValueMachine:
                 NOT_AN_INTEGER,
                 f"{_shown(command.key)} holds {_shown(text)}: no 64-bit integer comes of adding {command.by}",
             )
-        self._put(Put(command.key, b"%d" % total))
+        self._put(Put(command.key, b"%d" % total), *expiry_of(stored))
         return total
 
     def _delete_range(self, command: DeleteRange) -> Steps:
@@ -279,13 +380,22 @@ class KeyValueMachine:
             return BatchResult(True, tuple(results))
         return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
 
-    def _transact(self, operations: Sequence[Operation], version: int, *, is_trial: bool = False) -> Steps:
+    def _transact(
+        self,
+        operations: Iterable[Operation],
+        version: int,
+        *,
+        is_trial: bool = False,
+        is_decided: bool = False,
+        removal_cause: int = DELETE,
+    ) -> Steps:
         """Carry out all operations or none, in steps, writing with `version`.
 
         Returns the results before the first failure, and the result of the failed operation or None. A successful
-        trial is rolled back too, but reserves its version.
+        trial is rolled back too, but reserves its version. A transaction that `is_decided` writes with that
+        version later, and takes a new revision for its rows in the history.
         """
-        self._pending = writes = _WriteSet(version, [])
+        self._pending = writes = _WriteSet(version, [], is_decided)
         results: list[Any] = []
         failure = None
         for count, operation in enumerate(operations, 1):
@@ -303,9 +413,18 @@ class KeyValueMachine:
             self._revision = version
         if failure is not None or is_trial:
             yield from self._roll_back(writes.changes)
-        elif writes.changes and self._observer is not None:
-            self._observer(version, writes.changes)
+        elif writes.changes:
+            yield from self._publish(writes, removal_cause)
         return results, failure
+
+    def _publish(self, writes: _WriteSet, removal_cause: int) -> Steps:
+        """Pass the changes of a successful command to the tracked state and the observer."""
+        if self.tracked is not None:
+            if writes.is_decided:
+                self._revision += 1
+            yield from self.tracked.record(self._revision, writes.changes, removal_cause)
+        if self._observer is not None:
+            self._observer(writes.version, writes.changes)
 
     def _roll_back(self, changes: list[Change]) -> Steps:
         """Undo `changes` in steps, the last one first."""
@@ -326,14 +445,18 @@ class KeyValueMachine:
         try:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
-            why = misdirected(query, get_args(Query), self.kind) or f"not a query of the key-value machine: {error}"
+            why = (
+                misdirected(query, get_args(Query | TrackingQuery), self.kind)
+                or f"not a query of the key-value machine: {error}"
+            )
             return Failure(INVALID, why)
         return self._answer(asked)
 
     def _answer(self, query: Message) -> Any:
         """Validate a decoded query and return its result, or a Failure."""
         if type(query) is Get:  # the most common query, and one without limits
-            return self.store.get(query.key)
+            stored = self.store.get(query.key)
+            return stored and stored[:2]
         try:
             query.validate(self._limits)
         except (InvalidCommand, LimitExceeded) as error:
@@ -346,7 +469,7 @@ class KeyValueMachine:
         size = 0
         for key in query.keys:
             stored = self.store.get(key)
-            found.append(stored)
+            found.append(stored and stored[:2])
             size += len(stored[0]) if stored is not None else 0
             if size >= REPLY_BYTES_MAX:
                 break
@@ -356,9 +479,9 @@ class KeyValueMachine:
         """Return a page of keys, values and versions."""
         lines: list[Row] = []
         size = 0
-        for key, (value, version) in islice(self.store.items(query.start, query.end), query.limit):
-            lines.append((key, value, version))
-            size += len(key) + len(value)
+        for key, item in islice(self.store.items(query.start, query.end), query.limit):
+            lines.append((key, item[0], item[1]))
+            size += len(key) + len(item[0])
             if size >= REPLY_BYTES_MAX:
                 break
         else:
@@ -397,8 +520,13 @@ class KeyValueMachine:
 
     def freeze(self) -> Iterator[bytes]:
         """Return a consistent copy of the state, as pieces that are made as they are pulled."""
-        head = _Head("key-value", FORMAT_VERSION, self._revision, len(self.store))
-        return _pieces(head, self.store.snapshot(PIECE_BYTES))
+        tracked = () if self.tracked is None else freeze_tracked(self.tracked, self.now_ms)
+        return chain([self._encode_head(len(self))], tracked, map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES)))
+
+    def _encode_head(self, keys: int) -> bytes:
+        """Return the first piece of a snapshot that has the current revision and this number of keys."""
+        format_version = FORMAT_VERSION if self.tracked is None else FORMAT_TRACKED
+        return _ENCODER.encode(_Head(KEYS_AND_VALUES, format_version, self._revision, keys))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state by the one that `freeze` wrote."""
@@ -413,25 +541,45 @@ class KeyValueMachine:
             raise WrongIdentity(
                 f"a snapshot of a {head.kind!r} machine, for a {self.kind!r}: start this node with the former"
             )
-        if head.format_version != FORMAT_VERSION:
+        if head.format_version not in (FORMAT_VERSION, FORMAT_TRACKED):
             raise IncompatibleVersion(
-                f"a key-value snapshot of format {head.format_version}: this program knows {FORMAT_VERSION}"
+                f"a key-value snapshot of format {head.format_version}: "
+                f"this program knows {FORMAT_VERSION} and {FORMAT_TRACKED}"
             )
-        yield from self.store.restore(_decode_rows(stream, head.keys))
-        self._revision = head.revision
+        tracked, now_ms = None, 0
+        decode: Callable[[bytes], list[Any]] = _ROWS_DECODER.decode
+        if head.format_version == FORMAT_TRACKED:
+            tracked, now_ms = yield from restore_tracked(stream, self.make_tables())
+            decode = partial(restore_items, tracked)
+        yield from self.store.restore(_check_count(map(decode, stream), head.keys))
+        self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
+        self._rebuild_handlers()
         self._pending = None  # a snapshot may replace a half-applied entry
 
 
-def _pieces(head: _Head, snapshot: Iterable[list[Row]]) -> Iterator[bytes]:
-    """Yield the encoded pieces of a snapshot."""
-    yield _ENCODER.encode(head)
-    yield from map(_ENCODER.encode, snapshot)
+def key_value_of(machine: Machine) -> KeyValueMachine | None:
+    """Return the key-value machine that `machine` wraps at any depth, or None if there is none."""
+    inner: object = machine
+    while inner is not None and not isinstance(inner, KeyValueMachine):
+        inner = getattr(inner, "inner", None)
+    return inner
 
 
-def _decode_rows(pieces: Iterable[bytes], expected: int) -> Iterator[list[Row]]:
+def make_history_id(*sources: int | str) -> int:
+    """Return a positive 63-bit hash of the values that distinguish a history from all others."""
+    return xxhash.xxh3_64_intdigest(_ENCODER.encode(sources)) >> 1 or 1
+
+
+def _returning(result: Any, steps: Steps) -> Steps:
+    """Run `steps`, and return `result` instead of their own result."""
+    yield from steps
+    return result
+
+
+def _check_count(pieces: Iterable[list[Row]], expected: int) -> Iterator[list[Row]]:
     """Yield the rows of each piece. Raises ProtocolError at the end unless there were `expected` rows in all."""
     count = 0
-    for rows in map(_ROWS_DECODER.decode, pieces):
+    for rows in pieces:
         count += len(rows)
         yield rows
     if count != expected:

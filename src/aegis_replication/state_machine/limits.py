@@ -5,14 +5,23 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication.errors import InvalidArgument, LimitExceeded
+from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
 
 VALUE_BYTES_HIGHEST: Final = 8 * 1024 * 1024
 KEY_BYTES_HIGHEST: Final = 64 * 1024
 
+LEASE_ID_HIGHEST: Final = 2**64 - 1
+TTL_MS_MAX: Final = 100 * 365 * 24 * 60 * 60 * 1000
+
 INTEGER_LOWEST: Final = -(2**63)
 INTEGER_HIGHEST: Final = 2**63 - 1
 _INTEGER: Final = re.compile(rb"[+-]?[0-9]{1,19}")
+
+
+def check_between(name: str, number: int, lowest: int, highest: int) -> None:
+    """Raise InvalidCommand unless the argument `name` is within the inclusive bounds."""
+    if not lowest <= number <= highest:
+        raise InvalidCommand(f"{name} = {number}: give {lowest:,} to {highest:,}")
 
 
 def incremented(text: bytes, by: int) -> int | None:

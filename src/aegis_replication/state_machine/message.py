@@ -41,12 +41,20 @@ class Message(StrictArray, frozen=True):
     decode_result: ClassVar[Callable[[bytes], Any]]
     """Decodes the body of an OK reply. Derived from `result`."""
 
+    needs_tracking: ClassVar[Any] = False
+    """Whether a leader must turn tracking on before it logs this command. A command with parts defines a property."""
+
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
         missing = [name for name in ("result", "footprint", "validate") if name not in declared]
         if missing and (Message in cls.__bases__ or declared["__slots__"]):
             raise TypeError(f"{cls.__name__} is a command or query, so it must define: {', '.join(missing)}")
         cls.decode_result = msgspec.msgpack.Decoder(cls.result).decode
+
+    @property
+    def obeys_locks(self) -> bool:
+        """Whether this query waits for the transactions that have locked a part of its footprint."""
+        return True
 
     def footprint(self) -> Footprint:
         """Return all keys and ranges that this message may read or write, whatever the state is."""

@@ -28,6 +28,7 @@ from aegis_replication.state_machine.base import (
     finish,
     restore_in_steps,
 )
+from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.misdirected import misdirected
@@ -51,9 +52,6 @@ SESSIONS_MAX: Final = 10_000
 
 IDLE_MS: Final = 60 * 60 * 1000
 """How long a session may be unused, by the stamps of entries, before it is forgotten."""
-
-STAMP_LOGICAL_BITS: Final = 16
-"""A stamp holds a time in ms, shifted by so many bits, and a counter in these bits."""
 
 _LIGHT: Final = frozenset((int, bool, float, type(None)))
 _LIGHT_BYTES: Final = 16

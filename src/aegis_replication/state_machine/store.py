@@ -3,10 +3,16 @@
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol, TypeAlias
 
-Stored: TypeAlias = tuple[bytes, int]
-"""An item: a value and its version. It is a plain tuple, which the garbage collector soon stops tracking."""
+Stored: TypeAlias = tuple[bytes, int] | tuple[bytes, int, int, int, int, int]
+"""An item: (value, version), or (value, version, created, writes, lease, expires_ms) as in `coordination.WholeItem`.
 
-Row: TypeAlias = tuple[bytes, bytes, int]
+A store returns the form that it was given. Items are plain tuples, which the garbage collector soon stops tracking.
+"""
+
+Change: TypeAlias = tuple[bytes, Stored | None, Stored | None]
+"""A key, its item before a write, and its item afterwards. None means that the key is absent."""
+
+Row: TypeAlias = tuple[bytes, bytes, int] | tuple[bytes, bytes, int, int, int, int, int]
 """A key followed by the fields of its item, as in a snapshot."""
 
 ROW_OVERHEAD_BYTES: Final = 16

@@ -16,14 +16,14 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import DeleteRange
-from aegis_replication.state_machine.key_value import FORMAT_VERSION
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import head_without_sessions
-from aegis_replication.state_machine.store import OrderedStore
+from aegis_replication.state_machine.store import OrderedStore, Row
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
 
@@ -155,11 +155,12 @@ class ShardState(Participant):
         revision, count = self._revision, len(self)
         pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
         self._revision = revision
+        tracked = yield from self._take_tracked(command)
         self.generation += 1
-        head = _encode((self.kind, FORMAT_VERSION, revision, count - len(self)))
+        head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
         inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
-        self.split_off = SplitOff(command.at, self.generation, (head, *pieces), inherited)
+        self.split_off = SplitOff(command.at, self.generation, (head, *tracked, *pieces), inherited)
         return True
 
     def _take_range(self, at: bytes) -> Steps:
@@ -167,6 +168,7 @@ class ShardState(Participant):
         pieces = []
         for lines in self.store.snapshot(_PIECE_BYTES, at):
             pieces.append(_encode(lines))
+            self._unindex(lines)
             yield from self._delete_range(DeleteRange(at, None, len(lines)))
             yield STEP_KEYS
         return pieces
@@ -177,9 +179,26 @@ class ShardState(Participant):
         for lines in self.store.snapshot(_PIECE_BYTES):
             if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
                 pieces.append(_encode(taken))
-            for key, _, _ in taken:
-                self.store.delete(key)
+            self._unindex(taken)
+            for row in taken:
+                self.store.delete(row[0])
             yield max(len(lines), STEP_KEYS)
+        return pieces
+
+    def _unindex(self, rows: list[Row]) -> None:
+        """Remove the keys that leave the shard from the indexes of leases and deadlines."""
+        if self.tracked is not None:
+            for row in rows:
+                self.tracked.reindex(row[0], row[1:], None)
+
+    def _take_tracked(self, command: Split) -> Steps:
+        """Remove the history of the keys that leave. Return it as snapshot pieces, with a copy of all leases."""
+        pieces: list[bytes] = []
+        if self.tracked is not None:
+            rows = yield from self.tracked.history.extract(lambda key: token_of(command.strategy, key) >= command.at)
+            for piece in freeze_tracked(self.tracked, self.now_ms, rows):
+                pieces.append(piece)
+                yield STEP_KEYS
         return pieces
 
     def _release(self, command: Release) -> None:

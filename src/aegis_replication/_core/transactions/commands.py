@@ -59,6 +59,11 @@ class Prepare(Message, frozen=True, tag=8):
 
     result = Vote
 
+    @property
+    def needs_tracking(self) -> bool:
+        """Whether the part needs tracking."""
+        return self.part.needs_tracking
+
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""
         return self.part.footprint()
@@ -76,6 +81,11 @@ class Commit(Message, frozen=True, tag=9):
     others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
 
     result = Vote
+
+    @property
+    def needs_tracking(self) -> bool:
+        """Whether the part needs tracking."""
+        return self.part.needs_tracking
 
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""

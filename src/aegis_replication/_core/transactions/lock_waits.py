@@ -18,6 +18,7 @@ from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import Command, Query
+from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, Select
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 
 WAITERS_MAX: Final = 1_024
@@ -33,8 +34,10 @@ dead client has left in the queue would lock the key for another second."""
 
 _SEND_AGAIN: Final = "other transactions want these keys, too: send again"
 _COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
-_QUERY: Final = msgspec.msgpack.Decoder(Query)
+_COMMAND: Final = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
+)
+_QUERY: Final = msgspec.msgpack.Decoder(Query | Select)
 _NOTABLE: Final = frozenset((Failure, Vote))
 
 

@@ -26,14 +26,14 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE
-from aegis_replication.log import Entry
+from aegis_replication.state_machine._tracking.items import expiry_of
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Query
+from aegis_replication.state_machine.coordination import EXPIRY, TrackingQuery
 from aegis_replication.state_machine.footprints import LockSet, locks_of
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import Message
-from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS
+from aegis_replication.state_machine.message import Footprint, Message
 from aegis_replication.state_machine.store import OrderedStore
 
 UNSETTLED_MAX: Final = 20_000
@@ -42,11 +42,12 @@ UNSETTLED_MAX: Final = 20_000
 _FORMAT_WITH_INTENTS: Final = 2
 _LOCKED: Final = "locked by transaction "
 _CROWDED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
+_EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
 _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
 
 _encode = msgspec.msgpack.Encoder().encode
-_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
+_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Unsettled)
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
 _INTENT: Final = msgspec.msgpack.Decoder(Intent)
 _RECORDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
@@ -59,7 +60,7 @@ class Participant(KeyValueMachine):
     the sessions around this machine.
     """
 
-    __slots__ = ("_close", "_now_ms", "_obeying", "intents")
+    __slots__ = ("_close", "_obeying", "intents")
 
     def __init__(
         self,
@@ -69,7 +70,6 @@ class Participant(KeyValueMachine):
     ) -> None:
         super().__init__(limits, store)
         self._close = close
-        self._now_ms = 0
         self.intents = Intents()
         self._obeying = dict.fromkeys(self._writes, self._write_unless_locked)
         self._handlers |= {
@@ -81,9 +81,10 @@ class Participant(KeyValueMachine):
         }
         self._queries[Unsettled] = self._unsettled
 
-    def begin(self, entry: Entry) -> None:
-        """Note the time of the next commands. It is shown to operators, and decides nothing."""
-        self._now_ms = entry.stamp >> STAMP_LOGICAL_BITS
+    def is_key_locked(self, key: bytes) -> bool:
+        """Return whether a prepared transaction holds a lock on `key`, shared or exclusive."""
+        footprint = Footprint(written=(key,))
+        return self.intents.may_block(footprint) and self.intents.holder(LockSet(footprint)) is not None
 
     # --- plain commands and queries ---
 
@@ -104,7 +105,7 @@ class Participant(KeyValueMachine):
             asked = _QUERY.decode(query)
         except UNDECODABLE:
             return super().query(query.removeprefix(IGNORING_LOCKS))
-        if self.intents.prepared and (refusal := self._refusal(locks_of(asked))):
+        if self.intents.prepared and asked.obeys_locks and (refusal := self._refusal(locks_of(asked))):
             return refusal
         return self._answer(asked)
 
@@ -126,13 +127,15 @@ class Participant(KeyValueMachine):
         locks = locks_of(command)
         if refusal := self._refusal(locks):
             return refusal if command.may_wait else Vote("locked")
+        if any(map(self.is_key_locked, self._due_among(locks.read))):  # overlapping readers could keep it alive
+            return _EXPIRING if command.may_wait else Vote("locked")
         version = self._revision + 1
         result = yield from self._batch(command.part, is_trial=True)
         if type(result) is Failure:
             return result
         if not result:
             return Vote("changed", (), result.failed)
-        self.intents.hold(Intent(command, version, self._now_ms), locks)
+        self.intents.hold(Intent(command, version, self.now_ms), locks)
         self._choose_handlers()
         yield len(result.results)
         return Vote("prepared", result.results)
@@ -148,7 +151,7 @@ class Participant(KeyValueMachine):
             return result
         if not result:
             return Vote("changed", (), result.failed)
-        self.intents.records[command.transaction] = Record(command.others, self._now_ms)
+        self.intents.records[command.transaction] = Record(command.others, self.now_ms)
         yield len(result.results)
         return Vote("committed", result.results)
 
@@ -158,12 +161,21 @@ class Participant(KeyValueMachine):
         for transaction, is_committed in command.items:
             if transaction not in self.intents.prepared:
                 continue
+            locks = self.intents.locks[transaction]
             intent = self.intents.release(transaction)
             if is_committed:
-                yield from self._transact(intent.prepare.part.operations, intent.version)
+                yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
+            if due := self._due_among(chain(locks.read, locks.written)):
+                yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
             yield len(intent.prepare.part.operations)
         self._choose_handlers()
         return before - len(self.intents.prepared)
+
+    def _due_among(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return those of `keys` whose expiry has been reached, in key order."""
+        if self.tracked is None or not 0 < self.tracked.next_expiry_ms() <= self.now_ms:
+            return []
+        return sorted(key for key in keys if 0 < expiry_of(self.store.get(key))[1] <= self.now_ms)
 
     def _forget(self, command: Forget) -> None:
         """Strike shards from the records of commits, and drop the records that name none any more."""
@@ -235,10 +247,8 @@ def is_locked(result: Any) -> bool:
 
 def intents_of(machine: Machine) -> Intents | None:
     """Return the unsettled transactions of a shard's machine, however it is wrapped; None for another machine."""
-    inner: Any = machine
-    while inner is not None and not isinstance(inner, Participant):
-        inner = getattr(inner, "inner", None)
-    return None if inner is None else inner.intents
+    inner = key_value_of(machine)
+    return inner.intents if isinstance(inner, Participant) else None
 
 
 def _chosen(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:

@@ -1,0 +1,70 @@
+"""The bounded history of changes. It is replicated state, so trimming depends only on the log."""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue
+from aegis_replication.state_machine.base import STEP_KEYS, Steps
+
+_ROW_OVERHEAD_BYTES: Final = 64
+"""The size of a row besides its key and values. Replicated state depends on it: never change it."""
+
+
+class History:
+    """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
+
+    __slots__ = ("appended_bytes", "bytes_max", "count", "floor", "id", "rows", "rows_max", "size_bytes")
+
+    def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
+        self.rows, self.id, self.floor = rows, id, floor
+        self.rows_max, self.bytes_max = rows_max, bytes_max
+        self.count = self.size_bytes = 0
+        self.appended_bytes = 0  # a running total that is not replicated
+
+    def append(self, row: HistoryRow) -> None:
+        """Add a row. The caller trims when the revision is complete."""
+        size = row_bytes(row)
+        self.rows.append(row)
+        self.count += 1
+        self.size_bytes += size
+        self.appended_bytes += size
+
+    def trim_step(self) -> bool:
+        """Remove up to STEP_KEYS rows that exceed a limit or aren't above the floor. Return whether more may remain."""
+        for _ in range(STEP_KEYS):
+            is_full = self.count > self.rows_max or self.size_bytes > self.bytes_max
+            row = self.rows.pop_oldest(inf if is_full else self.floor)
+            if row is None:
+                return False
+            self.count -= 1
+            self.size_bytes -= row_bytes(row)
+            if row[0] > self.floor:
+                self.floor = row[0]
+        return True
+
+    def trim(self, floor: int = 0) -> Steps:
+        """Raise the floor to at least `floor` and enforce the limits, in steps. Return the floor afterwards."""
+        self.floor = max(self.floor, floor)
+        while self.trim_step():
+            yield STEP_KEYS
+        return self.floor
+
+    def extract(self, is_moved: Callable[[bytes], bool]) -> Steps:
+        """Remove and return the rows of the keys that a split moves, in steps."""
+        moved: list[HistoryRow] = []
+        kept: list[HistoryRow] = []
+        while row := self.rows.pop_oldest(inf):
+            (moved if is_moved(row[2]) else kept).append(row)
+            yield 1
+        self.count = self.size_bytes = 0
+        for row in kept:
+            self.append(row)
+            yield 1
+        return moved
+
+
+def row_bytes(row: HistoryRow) -> int:
+    """Return the size that a row counts for in the history, in replies and in snapshot pieces."""
+    _, _, key, before, after, _ = row
+    return _ROW_OVERHEAD_BYTES + len(key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)

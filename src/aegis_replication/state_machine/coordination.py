@@ -1,0 +1,391 @@
+"""The commands, queries and results behind watches, leases and reads of past revisions.
+
+They need tracking: a group keeps a history of changes and tables of deadlines from the first such request on. The
+operations that give a key a deadline are in `commands`, because batches may contain them.
+"""
+
+from typing import Final, TypeAlias
+
+from msgspec.structs import force_setattr
+
+from aegis_replication.errors import InvalidCommand, LimitExceeded
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyPage, _Result
+from aegis_replication.state_machine.limits import (
+    INTEGER_HIGHEST,
+    LEASE_ID_HIGHEST,
+    TTL_MS_MAX,
+    KeyValueLimits,
+    check_between,
+)
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+
+LEASE_TTL_MS_MIN: Final = 1_000
+LEASES_PER_RENEWAL_MAX: Final = 1_000
+OWNER_BYTES_MAX: Final = 16
+WAIT_MS_MAX: Final = 5_000
+
+HISTORY_ROWS: Final = 100_000
+HISTORY_BYTES: Final = 64 * 1024 * 1024
+SHARD_HISTORY_BYTES: Final = 16 * 1024 * 1024
+"""The limits that a history has until an admin changes them."""
+
+HISTORY_ROWS_MAX: Final = 1_000_000
+HISTORY_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024
+
+ANY_OWNER: Final = b""
+"""The owner that matches every lease. If the cluster has users, only admins may name it."""
+
+PUT, DELETE, EXPIRY = range(3)
+"""The causes of a change."""
+
+# --- results --------------------------------------------------------------------------------------------------------
+
+
+class WholeItem(_Result, frozen=True):
+    """An item with its metadata. Writes from before tracking began count as one."""
+
+    value: bytes
+    version: int
+    created: int = 0  # the version that created the key; if omitted, `version`
+    writes: int = 1  # since the key was created
+    lease: int = 0
+    expires_ms: int = 0  # Unix time; 0: never
+
+    def __post_init__(self) -> None:
+        if not self.created:
+            force_setattr(self, "created", self.version)
+
+
+class KeyChange(_Result, frozen=True):
+    """One row of the history. An item is None if the key is absent."""
+
+    revision: int
+    position: int  # within the revision; a split leaves gaps
+    key: bytes
+    before: WholeItem | None
+    after: WholeItem | None
+    cause: int
+
+
+class Header(_Result, frozen=True):
+    """The state from which a query was answered."""
+
+    history_id: int  # changes with a restore or recovery, but not with a split; 0 while tracking is off
+    revision: int
+    floor: int  # the history is complete above this revision
+    term: int
+    now_ms: int  # Unix time, comparable with `expires_ms`
+    lease_clock_ms: int  # comparable with the deadlines of leases
+
+
+class Selection(_Result, frozen=True):
+    """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
+
+    header: Header
+    items: list[tuple[bytes, WholeItem]]
+    cursor: bytes | None
+
+
+class ChangePage(_Result, frozen=True):
+    """Changes in the order of applying, and where the next poll starts.
+
+    `next_position` is 0 unless the page ends inside a revision.
+    """
+
+    header: Header
+    changes: list[KeyChange]
+    next_revision: int
+    next_position: int
+
+
+class Lease(_Result, frozen=True):
+    """A lease. It expires when the group's lease clock reaches `deadline_ms`."""
+
+    id: int
+    ttl_ms: int
+    deadline_ms: int
+    owner: bytes
+
+
+class LeasePage(_Result, frozen=True):
+    """Leases in the order of their ids. `cursor` is the `first` of the next page, or None after the last one."""
+
+    header: Header
+    leases: list[Lease]
+    cursor: int | None
+
+
+class TrackingReport(_Result, frozen=True):
+    """The size and limits of the history, and what is going to expire. All numbers are 0 while tracking is off."""
+
+    header: Header
+    rows: int = 0
+    size_bytes: int = 0
+    rows_max: int = 0
+    bytes_max: int = 0
+    leases: int = 0
+    next_expiry_ms: int = 0  # the earliest `expires_ms` of any key; 0: none
+
+
+# --- commands -------------------------------------------------------------------------------------------------------
+
+
+class Grant(Message, frozen=True, tag=20):
+    """Create a lease. Result: True, or False if the id is in use."""
+
+    id: int
+    ttl_ms: int
+    owner: bytes = ANY_OWNER
+
+    result = bool
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the id, the ttl and the owner."""
+        _validate_leases((self.id,), self.owner)
+        check_between("ttl_ms", self.ttl_ms, LEASE_TTL_MS_MIN, TTL_MS_MAX)
+
+
+class Renew(Message, frozen=True, tag=21):
+    """Restart the ttl of leases. Result: the ttl of each in ms, or 0 if `owner` has no such lease."""
+
+    ids: tuple[int, ...]
+    owner: bytes = ANY_OWNER
+
+    result = list[int]
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the ids and the owner."""
+        if len(self.ids) > LEASES_PER_RENEWAL_MAX:
+            raise LimitExceeded("a renewal", len(self.ids), LEASES_PER_RENEWAL_MAX, "leases")
+        _validate_leases(self.ids, self.owner)
+
+
+class Revoke(Message, frozen=True, tag=22):
+    """End a lease and delete its keys. Result: whether `owner` had such a lease."""
+
+    id: int
+    owner: bytes = ANY_OWNER
+
+    result = bool
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys: attaching a key authorized its deletion, and the handler checks locks itself."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the id and the owner."""
+        _validate_leases((self.id,), self.owner)
+
+
+class Compact(Message, frozen=True, tag=23):
+    """Discard the history up to and including `revision`. Admins only. Result: the floor afterwards."""
+
+    revision: int
+
+    result = int
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the revision."""
+        check_between("revision", self.revision, 0, INTEGER_HIGHEST)
+
+
+class LimitHistory(Message, frozen=True, tag=24):
+    """Set the limits of the history; 0 leaves a limit unchanged. Admins only. Result: the floor afterwards."""
+
+    rows_max: int = 0
+    bytes_max: int = 0
+
+    result = int
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check both limits."""
+        check_between("rows_max", self.rows_max, 0, HISTORY_ROWS_MAX)
+        check_between("bytes_max", self.bytes_max, 0, HISTORY_BYTES_MAX)
+
+
+class Track(Message, frozen=True, tag=25):
+    """Turn tracking on unless it is on, and raise the revision to at least 1. Leaders only. Result: None."""
+
+    history_id: int
+    rows_max: int = HISTORY_ROWS
+    bytes_max: int = HISTORY_BYTES
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand("only a leader logs a Track, at the first request that needs it")
+
+
+class Tick(Message, frozen=True, tag=26):
+    """Advance the lease clock, and expire a bounded batch of leases and keys. Leaders only. Result: None.
+
+    In an entry of another term than `term`, the command has no effect.
+    """
+
+    term: int
+    lease_clock_ms: int
+
+    result = None
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the handler checks locks itself."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand("only a leader logs a Tick, when a lease or key is due")
+
+
+LeaseCommand: TypeAlias = Grant | Renew | Revoke
+HistoryCommand: TypeAlias = Compact | LimitHistory
+
+
+def _validate_leases(ids: tuple[int, ...], owner: bytes) -> None:
+    """Raise InvalidCommand or LimitExceeded if a lease id or the owner is out of bounds."""
+    for lease in ids:
+        check_between("lease", lease, 1, LEASE_ID_HIGHEST)
+    if len(owner) > OWNER_BYTES_MAX:
+        raise LimitExceeded("the owner of a lease", len(owner), OWNER_BYTES_MAX)
+
+
+# --- queries --------------------------------------------------------------------------------------------------------
+
+
+class Select(Message, frozen=True, tag=41):
+    """Read the whole items of [start, end) as of revision `at` (0: now). Result: Selection.
+
+    The page ends after `limit` items or at REPLY_BYTES_MAX. If `at` is below the floor, or `history_id` is neither 0
+    nor the group's, the status is COMPACTED. If the replica hasn't reached `at`, the status is BEHIND.
+    """
+
+    start: bytes = b""
+    end: bytes | None = None
+    at: int = 0
+    limit: int = 1_000
+    history_id: int = 0
+
+    result = Selection
+
+    @property
+    def obeys_locks(self) -> bool:
+        """Whether the query reads the present. No transaction can change a past revision."""
+        return not self.at
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the revision and the page size."""
+        check_between("at", self.at, 0, INTEGER_HIGHEST)
+        check_between("limit", self.limit, 0, KEYS_PER_REPLY_MAX)
+
+
+class Changes(Message, frozen=True, tag=42):
+    """Read the changes of [start, end) from `position` in `revision` on, inclusively. Result: ChangePage.
+
+    If there are none yet, the replica delays its reply for up to `wait_ms`. If `revision` isn't above the floor, or
+    `history_id` is neither 0 nor the group's, the status is COMPACTED.
+    """
+
+    start: bytes
+    end: bytes | None
+    revision: int
+    position: int = 0
+    wait_ms: int = 0
+    history_id: int = 0
+
+    result = ChangePage
+
+    @property
+    def obeys_locks(self) -> bool:
+        """False: a transaction enters the history when it is resolved."""
+        return False
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the starting point and the waiting time."""
+        check_between("revision", self.revision, 1, INTEGER_HIGHEST)
+        check_between("position", self.position, 0, INTEGER_HIGHEST)
+        check_between("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
+
+
+class Leases(Message, frozen=True, tag=43):
+    """List the leases of `owner` among the `limit` leases from the id `first` on. Result: LeasePage."""
+
+    first: int = 1
+    limit: int = 1_000
+    owner: bytes = ANY_OWNER
+
+    result = LeasePage
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the result reveals none."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the id, the page size and the owner."""
+        _validate_leases((self.first,), self.owner)
+        check_between("limit", self.limit, 1, KEYS_PER_REPLY_MAX)
+
+
+class LeaseKeys(Message, frozen=True, tag=44):
+    """List the keys of a lease from `start` on. Admins only. Result: KeyPage."""
+
+    id: int
+    start: bytes = b""
+
+    result = KeyPage
+
+    def footprint(self) -> Footprint:
+        """Return no keys, so that the query waits for no lock."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the id."""
+        _validate_leases((self.id,), ANY_OWNER)
+
+
+class TrackingStats(Message, frozen=True, tag=45):
+    """Describe the history and the deadlines, without turning tracking on. Result: TrackingReport."""
+
+    result = TrackingReport
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the result reveals none."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept the query, which has no arguments."""
+
+
+TrackingQuery: TypeAlias = Select | Changes | Leases | LeaseKeys | TrackingStats
