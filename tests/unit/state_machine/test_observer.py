@@ -12,6 +12,7 @@ from aegis_replication._core.transactions.commands import Commit, Prepare, Resol
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine.base import STEP_KEYS, finish
+from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.key_value import KeyValueMachine
 
 IDS = [transaction_id(3, bytes(16), sequence) for sequence in (1, 2)]
@@ -38,11 +39,15 @@ def operations(random):
         kv.CompareAndSet(key, random.choice((b"2", None)), value),
         kv.Increment(key),
         kv.DeleteRange(key, other),
+        kv.Store(key, value, ttl_ms=5),
+        kv.CompareAndStore(key, b"2", value, ttl_ms=7),
+        kv.Touch(key, 9),
     ]
 
 
 def test_each_operation_writes_only_within_its_footprint():
     random, machine, checked = Random(1), KeyValueMachine(), set()
+    do(machine, Track(1))
     reports = observe(machine)
     for _ in range(1000):
         do(machine, operation := random.choice(operations(random)))
@@ -59,10 +64,10 @@ def test_each_operation_writes_only_within_its_footprint():
 def test_the_reports_reproduce_the_state_and_observing_changes_no_result(seed):
     random, machine, unobserved, copy = Random(seed), shard_machine().inner, shard_machine().inner, {}
     reports = observe(machine)
-    for _ in range(500):
+    for step in range(500):
         batch, id_ = kv.batch(random.choice(operations(random)) for _ in range(3)), random.choice(IDS)
         two_phase = Prepare(id_, batch), Commit(id_, batch, (2,)), Resolve(((id_, random.random() < 0.7),))
-        command = random.choice([*operations(random), batch, *two_phase])
+        command = Track(1) if step == 250 else random.choice([*operations(random), batch, *two_phase])
 
         assert do(machine, command) == do(unobserved, command)
 

@@ -12,14 +12,23 @@ from aegis_replication._core.protocol.management import Describe, decode_managem
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
+from aegis_replication.state_machine.coordination import (
+    HistoryCommand,
+    LeaseCommand,
+    LeaseKeys,
+    Leases,
+    TrackingQuery,
+)
 from aegis_replication.state_machine.message import NO_KEYS, Message
 
 _SHOWN_BYTES: Final = 60
 _ADMIN: Final = "admin on the whole cluster"
 
-_KEY_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
+_KEY_COMMAND: Final = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
+)
 _OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
-_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | Unsettled)
+_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Unsettled)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):
@@ -70,6 +79,9 @@ class Permissions:
                 return None
             if kind == wire.COMMAND:
                 return self._check_command(rights, body[self._head_bytes :])
+            if self._has_keys and kind in (wire.QUERY, wire.READ):
+                query = body[self._head_bytes :]
+                return _check_query(rights, query if kind == wire.QUERY else wire.decode_read(query)[1])
             lacking = self._lacking_role(rights, kind, body)
         except (*UNDECODABLE, InvalidArgument, ProtocolError):
             lacking = f"{_ADMIN}, which a malformed or unknown request needs"
@@ -78,13 +90,6 @@ class Permissions:
     def _lacking_role(self, rights: Rights, kind: int, body: bytes) -> str:
         """Return the role that a user lacks for a request other than a command; "" if it lacks none."""
         if kind in (wire.QUERY, wire.READ):
-            if self._has_keys:
-                query = body[self._head_bytes :]
-                asked = _KEY_QUERY.decode(query if kind == wire.QUERY else wire.decode_read(query)[1])
-                if type(asked) is Get and rights.read.has(asked.key):
-                    return ""
-                if type(asked) is not Unsettled:  # its answer names locked keys
-                    return _lacking_for_keys(rights, asked)
             return "" if rights.read.has(b"") else "read without a prefix"
         if kind in wire.OBJECT_KINDS:
             request = _OBJECT_REQUEST.decode(body)
@@ -110,10 +115,39 @@ class Permissions:
         session, sequence, _, command = _KEY_COMMAND.decode(body)
         if type(command) is Put and rights.write.has(command.key):
             return _check_session(rights, session, sequence)
+        if isinstance(command, HistoryCommand):
+            return _denied(rights, _ADMIN)
+        if isinstance(command, LeaseCommand):
+            if not rights.write.prefixes:
+                return _denied(rights, "write on any keys")
+            return _check_session(rights, session, sequence) or _check_owner(rights, command.owner)
         # Readers may open sessions: their transactions are validated by batches of conditions.
         if lacking := _lacking_for_keys(rights, command) if rights.read.prefixes else "write on any keys":
             return _denied(rights, lacking)
         return _check_session(rights, session, sequence) or _check_transactions(rights, command)
+
+
+def _check_query(rights: Rights, query: bytes) -> Denial | None:
+    """Return the denial of a key-value query, or None if it is allowed."""
+    asked = _KEY_QUERY.decode(query)
+    if type(asked) is Get and rights.read.has(asked.key):
+        return None
+    if type(asked) is Leases:
+        return _check_owner(rights, asked.owner)
+    if type(asked) is LeaseKeys:
+        return _denied(rights, _ADMIN)
+    if type(asked) is Unsettled and not rights.read.has(b""):  # its result names locked keys
+        return _denied(rights, "read without a prefix")
+    lacking = _lacking_for_keys(rights, asked)
+    return _denied(rights, lacking) if lacking else None
+
+
+def _check_owner(rights: Rights, owner: bytes) -> Denial | None:
+    """Deny a request about the leases of another owner. The denial tells the client which owner to name."""
+    if owner == rights.session_prefix:
+        return None
+    why = f"the leases of user {rights.user} have the owner {rights.session_prefix.hex()}: only admins name another"
+    return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 
 def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:

@@ -64,6 +64,7 @@ GOSSIP: Final = 50
 HELLO: Final = 255
 
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
+TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, leases and expiring keys
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -132,7 +133,9 @@ def routed_to(*routes: Route) -> tuple[int, ...]:
 
 REQUEST_KINDS: Final = frozenset(REQUESTS)
 OBJECT_KINDS: Final = routed_to("objects")
-FEATURES: Final = COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
+FEATURES: Final = (
+    TRACKS_CHANGES | COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
+)
 """The bits that this program sets in `Hello.features`."""
 
 REPORTS_ORIGIN: Final = 1 << 7
@@ -482,7 +485,9 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     WRONG_TYPE,  # text; the name belongs to an object of another type: had no effect
     BEHIND,  # text; the node lacks changes of the object that the client has seen: had no effect
     OUTDATED,  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
-) = range(19)
+    COMPACTED,  # [text, floor]; the history doesn't hold the requested revision: had no effect
+    LEASE_NOT_FOUND,  # text; the lease has ended or was never granted: had no effect
+) = range(21)
 
 
 class Request(NamedTuple):

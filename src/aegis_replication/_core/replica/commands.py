@@ -140,7 +140,11 @@ class Commands:
 
     def _stamp(self, now_ms: float, wall_ms: int) -> int:
         """Return the stamp of a new entry: milliseconds above a counter of 16 bits (`Entry.stamp`)."""
-        return self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16)) << 16
+        return self.stamp_ms(now_ms, wall_ms) << 16
+
+    def stamp_ms(self, now_ms: float, wall_ms: int) -> int:
+        """Return the Unix time that a new entry would be stamped with."""
+        return self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16))
 
     def refuse_waiting(self, reply: Callable[[Caller], Reply], effects: Effects) -> None:
         """Answer the commands that are in no entry yet with `reply`, and forget them."""

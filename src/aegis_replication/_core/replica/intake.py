@@ -10,6 +10,10 @@ from aegis_replication._core.replica.spec import ReplicaLimits
 _UNMEASURED: Final = -1
 """Less than any size, so that the next command triggers a capacity check."""
 
+_RESERVED_COMMANDS: Final = 10_000
+_RESERVED_BYTES: Final = 1024 * 1024
+"""The additional capacity for the commands of `Intake.add_reserved`."""
+
 
 class Intake:
     """The commands of one replica that are in no entry yet, and the bounds on all commands that a leader has taken.
@@ -44,6 +48,21 @@ class Intake:
         self.commands.append(command)
         self.callers.append(caller)
         self.size_bytes = size_bytes
+        self.taken += 1
+        return ""
+
+    def add_reserved(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
+        """Queue a small command like `add`, but with higher limits, so that backpressure doesn't expire leases."""
+        log, config = self._raft.log, self._raft.config
+        pending_bytes = self.size_bytes + log.bytes_between(applied, log.last_index)
+        if (
+            self.taken >= self._limits.waiting_commands + _RESERVED_COMMANDS
+            or pending_bytes >= config.max_uncommitted_bytes + config.max_unapplied_bytes + _RESERVED_BYTES
+        ):
+            return self._refuse(f"{self.taken:,} commands of {pending_bytes:,} bytes are pending")
+        self.commands.append(command)
+        self.callers.append(caller)
+        self.size_bytes += len(command)
         self.taken += 1
         return ""
 

@@ -8,8 +8,6 @@ A group issues less than one version a microsecond, so its revision never overta
 group starts, not during the restore, since directories may be restored long before they are used.
 """
 
-from typing import Any
-
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.raft import Raft
@@ -18,7 +16,7 @@ from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication.log import Kind
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.key_value import key_value_of
 
 
 def lift_revision(
@@ -27,8 +25,8 @@ def lift_revision(
     """Append the lift that the configuration asks for, if this replica can do so now. Returns whether it did."""
     if not raft.may_reconfigure or commands.pauses or commands.applied < raft.log.last_index:
         return False
-    revision, lifted = _revision_of(machine), wall_ms * 1_000
-    if revision is not None:
+    if (key_value := key_value_of(machine)) is not None:
+        revision, lifted = key_value.revision, wall_ms * 1_000
         commands.propose_alone(encode_command(NO_SESSION, 0, 0, Lift(lifted)), now_ms, wall_ms)
         if lifted < revision:
             why = (
@@ -38,11 +36,3 @@ def lift_revision(
             effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
     raft.propose(Kind.CONFIGURATION, replace(raft.configuration, needs_lift=False).encode())
     return True
-
-
-def _revision_of(machine: Machine) -> int | None:
-    """Return the revision of a key-value machine, however it is wrapped; None for a machine without versions."""
-    inner: Any = machine
-    while inner is not None and not isinstance(inner, KeyValueMachine):
-        inner = getattr(inner, "inner", None)
-    return None if inner is None else inner.revision

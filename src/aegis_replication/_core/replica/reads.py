@@ -12,6 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_results, reply_with
 from aegis_replication._core.replica.effects import Effects, LeasedReplies
 from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._core.replica.watches import PARKED, REVIEWED_RESULTS, Watches
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
@@ -30,6 +31,9 @@ _TURN_BYTES: Final = 512 * 1024
 _REPLY_BYTES: Final = 64
 """What each reply counts for beside its own bytes."""
 
+_SCANNED_ROW_BYTES: Final = 8
+"""The charge against the turn's budget for each history row that a query scans."""
+
 
 class Reads:
     """The reads of one replica that have no answer yet."""
@@ -38,8 +42,8 @@ class Reads:
         "_any_replica",
         "_asked_leader",
         "_bounded",
-        "_bytes",
         "_by_round",
+        "_bytes",
         "_confirming",
         "_count",
         "_leader_only",
@@ -47,13 +51,21 @@ class Reads:
         "_machine",
         "_raft",
         "_waits",
+        "_watches",
         "is_waiting",
         "leased",
         "ready",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits, waits: LockWaits | None) -> None:
-        self._waits = waits
+    def __init__(
+        self,
+        raft: Raft,
+        machine: Machine,
+        limits: ReplicaLimits,
+        waits: LockWaits | None,
+        watches: Watches | None = None,
+    ) -> None:
+        self._waits, self._watches = waits, watches
         self._raft, self._machine, self._limits = raft, machine, limits
         # Reads of this turn, which Raft doesn't know yet: those for the leader alone, and those for any replica.
         self._leader_only: list[Query] = []
@@ -109,6 +121,12 @@ class Reads:
         """Keep reads whose lease ran out before their replies left: a majority must confirm them now."""
         self._by_round += queries
         self.is_waiting = True
+        self._count += len(queries)
+        self._bytes += sum(len(query) for _, query in queries)
+
+    def serve_next(self, queries: list[Query]) -> None:
+        """Queue woken polls for the next `serve`. They were confirmed before they were parked."""
+        self.ready.appendleft((0, queries))
         self._count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 
@@ -225,24 +243,29 @@ class Reads:
     ) -> tuple[int, int]:
         """Answer queries until `left_bytes` are used up; returns how many were answered, and the bytes left.
 
-        Those that go to wait for a lock are removed from `queries`.
+        Queries that are parked, for a lock or a change, are removed from `queries`.
         """
         query, waits, served = self._machine.query, self._waits, 0
         waiting: list[int] = []
         for caller, body in queries:
+            if left_bytes <= 0:
+                break
             try:
                 result = query(body)
             except InvalidArgument as error:
                 replies.append(reply_invalid(caller, error))
             else:
                 if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
+                    result = PARKED
+                elif type(result) in REVIEWED_RESULTS and self._watches is not None:
+                    result = self._watches.review(caller, body, result)
+                    left_bytes -= _SCANNED_ROW_BYTES * self._watches.take_scanned_rows()
+                if result is PARKED:
                     waiting.append(served + len(waiting))
                     continue
                 reply_results((caller,), (result,), replies)
             served += 1
             left_bytes -= _REPLY_BYTES + len(replies[-1][1])
-            if left_bytes <= 0:
-                break
         self._forget(queries[: served + len(waiting)])
         for position in reversed(waiting):
             del queries[position]
@@ -264,7 +287,8 @@ class Reads:
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
         self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
         self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
-        return [caller for queries in lists for caller in self._forget(queries)]
+        parked = [] if self._watches is None else self._watches.drop_all()
+        return [caller for queries in lists for caller in self._forget(queries)] + parked
 
     def give_up(self) -> list[Caller]:
         """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""

@@ -1,5 +1,6 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
+from math import inf
 from random import Random
 from typing import Any
 
@@ -27,6 +28,8 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import Pace, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.replica.ticking import Ticker
+from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._core.transactions.participant import intents_of
 from aegis_replication.errors import (
@@ -38,6 +41,8 @@ from aegis_replication.errors import (
 )
 from aegis_replication.log import NOTHING
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
+from aegis_replication.state_machine.coordination import Renew
+from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
 
@@ -46,6 +51,7 @@ class Replica:
 
     __slots__ = (
         "_configuration",
+        "_coordination_due_ms",
         "_found_bytes",
         "_is_mistaken",
         "_led_term",
@@ -65,15 +71,17 @@ class Replica:
         "machine",
         "node",
         "now_ms",
+        "programs",
         "proposals",
         "raft",
-        "programs",
         "reads",
         "sending",
         "snapshot_flow",
         "snapshots",
+        "ticker",
         "waits",
         "wall_ms",
+        "watches",
     )
 
     def __init__(
@@ -132,7 +140,14 @@ class Replica:
         # The requests that wait for the locks of transactions; None unless the group is a shard.
         intents = intents_of(self.machine)
         self.waits = None if intents is None else LockWaits(intents)
-        self.reads = Reads(self.raft, self.machine, spec.limits, self.waits)
+        # Both are None unless the group holds keys and values.
+        self.ticker: Ticker | None = None
+        self.watches: Watches | None = None
+        if (key_value := key_value_of(self.machine)) is not None:
+            self.ticker = Ticker(self, key_value)
+            self.watches = Watches(self, key_value, self.ticker)
+        self._coordination_due_ms = inf
+        self.reads = Reads(self.raft, self.machine, spec.limits, self.waits, self.watches)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms)
@@ -196,6 +211,8 @@ class Replica:
     def deadline_ms(self) -> float:
         """When the engine must call `collect` at the latest, although no event came."""
         due_ms = self.raft.deadline_ms
+        if self._coordination_due_ms < due_ms:
+            due_ms = self._coordination_due_ms
         return min(due_ms, self.sending.due_ms) if self.sending.transfers else due_ms
 
     # --- events ---
@@ -240,9 +257,16 @@ class Replica:
             self.proposals.refused += 1
             effects.replies.append(self._disk_full_reply(caller))
             return
+        add = self.intake.add
+        if self.ticker is not None and (command := checked[3]) is not None and command.needs_tracking:
+            if failure := self.ticker.admit(command):
+                effects.replies.append(reply_with(caller, *failure))
+                return
+            if type(command) is Renew:
+                add = self.intake.add_reserved
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
-        if reason := self.intake.add(body, caller, self.commands.applied):
+        if reason := add(body, caller, self.commands.applied):
             effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
     def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
@@ -346,10 +370,27 @@ class Replica:
         if self.waits is not None and self.waits.waiters:
             self._resume_waiters(self.waits, effects)
         self._note_members(effects)
-        self._serve_reads(output, effects)
+        watches, ticker = self.watches, self.ticker
+        if watches and ticker and (watches.machine.tracked or ticker.pending or watches.early):
+            self._coordinate(watches, ticker, effects)
+            self._serve_reads(output, effects)
+            self._coordination_due_ms = min(ticker.due_ms, watches.polls.deadline_ms)
+        else:
+            self._serve_reads(output, effects)
         if self._configuration is not None and self._configuration.needs_lift and self._lift(effects):
             return True
         return self._has_more()
+
+    def _coordinate(self, watches: Watches, ticker: Ticker, effects: Effects) -> None:
+        """Queue a Tick if one is due, and wake the parked queries that the applied entries concern."""
+        if ticker.pending:
+            ticker.discard_replies(effects.replies)
+        if self.commands.unfinished_entry is None:
+            ticker.advance()
+            if watches.early and (queries := watches.take_tracked()):
+                self.reads.confirm_by_round(queries)
+            if watches.polls.parked and (queries := watches.take_polls()):
+                self.reads.serve_next(queries)
 
     def _lift(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
@@ -455,7 +496,7 @@ class Replica:
             bool(commands.unapplied and not commands.halted)
             or self.snapshot_flow.restoring is not None
             or self.comparison.has_work(commands.applied)
-            or (commands.unfinished_entry is None and self.reads.can_serve(commands.applied))
+            or (commands.unfinished_entry is None and (self.reads.is_waiting or self.reads.can_serve(commands.applied)))
             or (bool(self.intake.commands) and commands.may_propose())
         )
 
@@ -491,9 +532,15 @@ class Replica:
         """Answer all callers that still wait: the group leaves this node."""
         self._fail_pending(effects)
         effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
+        if self.ticker is not None:
+            self.ticker.discard_replies(effects.replies)
 
     def not_leader(self, caller: Caller) -> Reply:
         """Reply that this replica doesn't lead, and which one does as far as it knows."""
+        return reply_with(caller, wire.NOT_LEADER, self.leader_hint())
+
+    def leader_hint(self) -> tuple[NodeId | None, str | None]:
+        """Return the other node that leads, and its client address. Each is None if it is unknown."""
         leader = self.raft.leader if self.raft.leader != self.node else None
         address = self.addresses.get(leader) if leader is not None else None
-        return reply_with(caller, wire.NOT_LEADER, (leader, address))
+        return leader, address

@@ -7,6 +7,7 @@ from aegis_replication import __version__
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.observability.metrics import MetricSample
@@ -38,6 +39,8 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
         yield MetricSample("aegis_raft_elections_total", news.elections[group], labels)
         yield from _replica_metrics(replica, labels)
         yield from _follower_metrics(replica)
+        if replica.watches is not None:
+            yield from _coordination_metrics(replica.watches, replica.wall_ms, labels)
         if replica.waits is not None:
             yield from _transaction_metrics(replica.waits, labels)
     if node.engine.objects is not None:
@@ -101,6 +104,16 @@ def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[Metr
         "aegis_snapshot_index", replica.snapshots.newest.index if replica.snapshots.newest else 0, labels
     )
     yield MetricSample("aegis_snapshot_size_bytes", replica.snapshots.size_bytes, labels)
+
+
+def _coordination_metrics(watches: Watches, wall_ms: int, labels: tuple[str, ...]) -> Iterator[MetricSample]:
+    """Yield the metrics of watches, leases and expiry in one replica."""
+    state = watches.machine.tracked
+    yield MetricSample("aegis_watch_polls", len(watches.polls.parked), labels)
+    yield MetricSample("aegis_history_rows", state.history.count if state else 0, labels)
+    yield MetricSample("aegis_history_size_bytes", state.history.size_bytes if state else 0, labels)
+    yield MetricSample("aegis_leases", len(state.leases) if state else 0, labels)
+    yield MetricSample("aegis_expiry_lag_seconds", state.expiry_lag_ms(wall_ms) / 1000.0 if state else 0, labels)
 
 
 def _transaction_metrics(waits: LockWaits, labels: tuple[str, ...]) -> Iterator[MetricSample]:

@@ -110,7 +110,8 @@ class TrackingCommands:
             yield 1
         for key in locked:
             item = machine.store.get(key)
-            assert item is not None and len(item) == 6, f"the index of lease {id} lists a key without a lease"
+            assert item is not None, f"the index of lease {id} lists an absent key"
+            assert len(item) == 6, f"the index of lease {id} lists a key without a lease"
             overdue = (*item[:4], 0, OVERDUE_MS)
             state.reindex(key, machine.store.put(key, overdue), overdue)
             yield 1

@@ -5,7 +5,7 @@ from itertools import takewhile
 from typing import Final, Protocol
 
 from aegis_replication.state_machine._tracking.history import History
-from aegis_replication.state_machine._tracking.items import expiry_of
+from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of
 from aegis_replication.state_machine._tracking.leases import LeaseTable
 from aegis_replication.state_machine._tracking.tables import Tables
 from aegis_replication.state_machine.base import REFUSED, STEP_KEYS, Failure, Steps
@@ -57,9 +57,13 @@ class TrackedState:
         """Iterate over the keys whose `expires_ms` has been reached, the earliest first."""
         return (key for _, key in takewhile(lambda pair: pair[0] <= now_ms, self._by_expiry.irange((0, b""))))
 
-    def next_expiry_ms(self, least_ms: int = 0) -> int:
-        """Return the earliest `expires_ms` of any key from `least_ms` on, or 0 if there is none."""
-        return next(self._by_expiry.irange((least_ms, b"")), (0, b""))[0]
+    def next_expiry_ms(self) -> int:
+        """Return the earliest `expires_ms` of any key, or 0 if there is none."""
+        return next(self._by_expiry.irange((0, b"")), (0, b""))[0]
+
+    def expiry_lag_ms(self, now_ms: int) -> int:
+        """Return how long the oldest key with a ttl is overdue, or 0 if none is."""
+        return max(now_ms - next(self._by_expiry.irange((OVERDUE_MS + 1, b"")), (now_ms, b""))[0], 0)
 
 
 class TrackingMachine(Protocol):

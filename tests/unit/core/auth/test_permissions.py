@@ -15,6 +15,7 @@ from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, Rebalance
 from aegis_replication._core.transactions import commands as tx
 from aegis_replication.state_machine import commands as kv
+from aegis_replication.state_machine import coordination as co
 
 SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
 OWN, OTHERS = (each.session_prefix.ljust(16, b".") for each in (SHOP, Rights("bank", [])))
@@ -34,17 +35,38 @@ def wrapped(batch: kv.Batch) -> list[Any]:
 
 def writes(key: bytes) -> list[Any]:
     swap, clear = kv.CompareAndSet(key, b"", b""), kv.DeleteRange(key, kv.prefix_end(key))
-    return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear]
+    expiring = kv.Store(key, b""), kv.CompareAndStore(key, b"", b""), kv.Touch(key, 1)
+    return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear, *expiring]
 
 
 def reads(key: bytes) -> list[Any]:
-    ranges = [kind(key, kv.prefix_end(key)) for kind in (kv.Range, kv.Keys, kv.Count)]
-    return [kv.Get(key), kv.GetMany((b"r", key)), *ranges]
+    ranges = [kind(key, kv.prefix_end(key)) for kind in (kv.Range, kv.Keys, kv.Count, co.Select)]
+    return [kv.Get(key), kv.GetMany((b"r", key)), *ranges, co.Changes(key, kv.prefix_end(key), 1)]
 
 
 def test_these_tests_know_every_command_and_query() -> None:
     assert {*map(type, writes(b"k")), kv.Batch} == {*get_args(kv.Command)}
-    assert {*map(type, reads(b"k")), kv.Stats} == {*get_args(kv.Query)}
+    without_keys = {kv.Stats, co.TrackingStats, co.Leases, co.LeaseKeys}
+    assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | co.TrackingQuery)}
+
+
+@pytest.mark.parametrize("owner", [SHOP.session_prefix, OTHERS[:5], co.ANY_OWNER])
+def test_a_user_names_only_its_own_leases(owner: bytes) -> None:
+    denials = [check(each) for each in (co.Grant(1, 1000, owner), co.Renew((1,), owner), co.Revoke(1, owner))]
+    denials.append(SHARDED.check(SHOP, wire.QUERY, GENERATION + encode(co.Leases(owner=owner))))
+
+    expected = None if owner == SHOP.session_prefix else SHOP.session_prefix
+    assert {each and each.detail[1] for each in denials} == {expected}
+
+
+def test_only_admins_manage_the_history_and_only_writers_grant_leases() -> None:
+    grant = kv.encode_command(OWN, 1, 1, co.Grant(1, 1000, SHOP.session_prefix))
+
+    denials = [check(each) for each in (co.Compact(1), co.LimitHistory(1), co.Track(1), co.Tick(1, 1))]
+    denials.append(SHARDED.check(SHOP, wire.QUERY, GENERATION + encode(co.LeaseKeys(1))))
+    denials.append(SHARDED.check(Rights("shop", [Role("read", b"")]), wire.COMMAND, GENERATION + grant))
+
+    assert {each.status for each in denials} == {wire.DENIED}
 
 
 @pytest.mark.parametrize("key", [b"w", b"w1", b"a1", b"r1", b"x", b""])

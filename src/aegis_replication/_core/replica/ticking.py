@@ -1,0 +1,162 @@
+"""The commands that a leader logs for coordination: Track at the first use, and Tick when something is due."""
+
+from math import inf
+from typing import Final, Protocol
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.coordination.lease_clock import LeaseClock
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Reply
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.intake import Intake
+from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.state_machine._tracking.state import TrackedState
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from aegis_replication.state_machine.coordination import HISTORY_BYTES, SHARD_HISTORY_BYTES, Grant, Renew, Tick, Track
+from aegis_replication.state_machine.key_value import KeyValueMachine, make_history_id
+from aegis_replication.state_machine.message import Message
+
+_CONNECTION: Final = -(2**61)
+"""This number minus the group's id is the connection of the leader's own commands. Their replies are discarded."""
+
+_BLOCKED_RETRY_MS: Final = 250.0
+"""The time between two Ticks while all due keys are locked."""
+
+
+class ReplicaView(Protocol):
+    """The part of a Replica that its Ticker and its Watches use."""
+
+    node: NodeId
+    group: GroupId
+    raft: Raft
+    commands: Commands
+    intake: Intake
+    waits: LockWaits | None
+    full: str
+    now_ms: float
+    wall_ms: int
+
+    @property
+    def applied(self) -> LogIndex:
+        """The index of the last applied entry."""
+
+    def leader_hint(self) -> tuple[NodeId | None, str | None]:
+        """Return the detail of a NOT_LEADER reply."""
+
+
+class Ticker:
+    """Queues the Track and Tick commands of one replica in its intake, in order with the commands of clients."""
+
+    __slots__ = ("_caller", "_clock", "_machine", "_queued", "_replica", "due_ms", "pending")
+
+    def __init__(self, replica: ReplicaView, machine: KeyValueMachine) -> None:
+        self._replica, self._machine = replica, machine
+        self._caller = (_CONNECTION - replica.group, 0)
+        self._clock: LeaseClock | None = None
+        self._queued: Tick | None = None  # the last Tick, until any own command is answered
+        self.pending = 0  # the number of own commands without a reply
+        self.due_ms = inf  # when `advance` must be called at the latest
+
+    def admit(self, command: Message) -> Failure | None:
+        """Queue what must precede a client's command that needs tracking. Return a Failure if that isn't possible."""
+        if self._machine.tracked is None:
+            return self.start_tracking()
+        # Without a clock, no Tick is needed: the clock will start later, from the reading that this command sees.
+        if isinstance(command, Grant | Renew) and (clock := self.read_clock()):
+            return self._tick(clock)
+        return None
+
+    def start_tracking(self) -> Failure | None:
+        """Queue a Track on the leader unless one is pending. Return a Failure if that isn't possible."""
+        replica = self._replica
+        if replica.raft.configuration.format < FORMAT_COORDINATION:
+            return self._explain_old_format()
+        if replica.full:
+            return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
+        if self.pending:
+            return None
+        history_id = make_history_id(replica.raft.origin, replica.node, replica.group, replica.wall_ms)
+        return self._queue(Track(history_id, bytes_max=HISTORY_BYTES if replica.waits is None else SHARD_HISTORY_BYTES))
+
+    def _explain_old_format(self) -> Failure:
+        """Return the refusal that names the members which keep the group at an older entry format."""
+        raft = self._replica.raft
+        members, infos = sorted(raft.configuration.members), raft.peer_infos
+        what = f"watches, leases and expiring keys need entry format {FORMAT_COORDINATION} on all members"
+        if old := [node for node in members if node in infos and infos[node].format_highest < FORMAT_COORDINATION]:
+            return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
+        if absent := [node for node in members if node not in infos]:
+            return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
+        return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: send again")
+
+    def read_clock(self) -> LeaseClock | None:
+        """Return the up-to-date lease clock. Return None unless the replica leads and has applied all earlier terms."""
+        replica, state, clock = self._replica, self._machine.tracked, self._clock
+        raft = replica.raft
+        if state is None or not raft.is_leader:
+            return None
+        if clock is None or clock.term != raft.term:
+            if raft.log.term_at(replica.applied) != raft.term:
+                return None
+            clock = self._clock = LeaseClock(
+                raft.term,
+                state.leases.clock_ms,
+                replica.now_ms,
+                interval_ms=raft.config.heartbeat_interval_ms,
+                stall_ms_max=raft.config.election_timeout_min_ms,
+            )
+        is_paused = replica.full or replica.commands.pauses or raft.configuration.needs_lift
+        clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not is_paused)
+        return clock
+
+    def advance(self) -> None:
+        """Queue a Tick if one is due and the previous one has been applied, and set `due_ms`."""
+        replica, state, clock = self._replica, self._machine.tracked, self.read_clock()
+        self.due_ms = inf
+        if state is None or clock is None or (tick_ms := self._tick_due_ms(state, clock)) == inf:
+            return
+        self.due_ms = replica.now_ms + replica.raft.config.heartbeat_interval_ms  # a longer sleep would be a stall
+        if tick_ms > replica.now_ms:
+            self.due_ms = min(self.due_ms, tick_ms)
+        elif clock.is_running and not self.pending:
+            self._tick(clock)
+
+    def _tick_due_ms(self, state: TrackedState, clock: LeaseClock) -> float:
+        """Return the monotonic time at which the leases or the keys with a ttl need the next Tick."""
+        replica, lease = self._replica, state.leases.earliest()
+        due_ms = inf if lease is None else clock.tick_due_ms(lease.deadline_ms)
+        if expires_ms := state.next_expiry_ms():
+            key_due_ms = replica.now_ms + (expires_ms - replica.commands.stamp_ms(replica.now_ms, replica.wall_ms))
+            if state.is_expiry_blocked:
+                key_due_ms = max(key_due_ms, clock.ticked_at_ms + _BLOCKED_RETRY_MS)
+            due_ms = min(due_ms, key_due_ms)
+        return due_ms
+
+    def _tick(self, clock: LeaseClock) -> Failure | None:
+        """Queue a Tick with the clock's reading unless an equal one is queued. Return a Failure under overload."""
+        tick = Tick(clock.term, int(clock.ms))
+        if tick != self._queued or not self._replica.intake.commands:
+            if failure := self._queue(tick):
+                return failure
+            self._queued = tick
+            clock.on_tick()
+        return None
+
+    def _queue(self, command: Track | Tick) -> Failure | None:
+        """Add an own command to the intake. Return a Failure if even the reserve is used up."""
+        replica, body = self._replica, encode_command(NO_SESSION, 0, 0, command)
+        if reason := replica.intake.add_reserved(body, self._caller, replica.applied):
+            return Failure(wire.OVERLOADED, reason)
+        self.pending += 1
+        return None
+
+    def discard_replies(self, replies: list[Reply]) -> None:
+        """Remove the replies to own commands. A command that failed is queued again when it is next needed."""
+        kept = [reply for reply in replies if reply[0] != self._caller[0]]
+        if len(kept) < len(replies):
+            self.pending -= len(replies) - len(kept)
+            self._queued = None
+            replies[:] = kept

@@ -1,0 +1,240 @@
+"""Replicas turn tracking on, park polls, and expire leases and keys through the log."""
+
+from itertools import product
+
+import msgspec
+import pytest
+
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import PeerConnected
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.log import FORMAT_HIGHEST
+from aegis_replication.state_machine import commands as kv
+from aegis_replication.state_machine import coordination as co
+from tests.support.engines import Engines
+from tests.support.sharded_engines import SHARD, ShardedEngines
+
+encode = msgspec.msgpack.encode
+
+
+class Cluster(Engines):
+    """Three engines with a leader. All nodes but `old` support the newest entry format."""
+
+    def __init__(self, old="", **options):
+        super().__init__(**options)
+        for name, peer in product(self.names, repeat=2):
+            self.tell(name, PeerConnected(peer, PeerInfo(format_highest=2 if peer == old else FORMAT_HIGHEST)))
+        self.elect()
+
+    @property
+    def follower(self):
+        return next(name for name in self.names if name != self.leader)
+
+    def send(self, command):
+        return self.ask(self.leader, encode((b"", 0, 0, command)))
+
+    def do(self, command):
+        number = self.send(command)
+        self.run()
+        return self.answer(number)
+
+    def read(self, name, query):
+        number = self.ask(name, wire.encode_read(1000, encode(query)), kind=wire.READ)
+        self.run()
+        return number
+
+    def poll(self, name, start=b"a", end=b"b", wait_ms=5000):
+        return self.read(name, co.Changes(start, end, 2, 0, wait_ms))
+
+    def page(self, number):
+        status, body = self.answer(number)
+        assert status == wire.OK, body
+        return msgspec.convert(body, co.ChangePage)
+
+    def key_count(self):
+        return len(self.replica(self.leader).machine.inner)
+
+
+@pytest.fixture
+def cluster():
+    cluster = Cluster()
+    cluster.do(co.LimitHistory())
+    cluster.pass_time(100)
+    return cluster
+
+
+@pytest.fixture
+def leased(cluster):
+    cluster.do(co.Grant(5, 1000))
+    cluster.do(kv.Store(b"a", b"", 5))
+    return cluster
+
+
+def test_the_first_select_at_the_leader_turns_tracking_on():
+    cluster = Cluster()
+    cluster.do(kv.Put(b"a", b"1"))
+    cluster.read(cluster.leader, co.TrackingStats())
+    assert cluster.answer(cluster.read(cluster.follower, co.Select()))[0] == wire.NOT_LEADER
+    assert cluster.replica(cluster.leader).machine.inner.tracked is None
+
+    status, (header, items, _) = cluster.answer(cluster.read(cluster.leader, co.Select()))
+
+    assert (status, items) == (wire.OK, [[b"a", [b"1", 1]]])
+    assert co.Header(*header).term == cluster.replica(cluster.leader).raft.term
+    assert len(cluster.replies) == 4
+
+
+def test_an_old_member_is_named_and_nothing_is_logged():
+    cluster = Cluster(old="n2")
+    last_index = cluster.replica(cluster.leader).raft.log.last_index
+
+    answers = [cluster.do(each) for each in (co.Grant(1, 1000), kv.batch([kv.Store(b"a", b"", ttl_ms=1)]))]
+    answers.append(cluster.answer(cluster.poll(cluster.leader)))
+
+    assert all(status == wire.INVALID and "upgrade n2" in why for status, why in answers), answers
+    assert cluster.replica(cluster.leader).raft.log.last_index == last_index
+
+
+@pytest.mark.parametrize("key", [b"", b"a", b"ab", b"a\xff", b"b", b"\xff\xff"])
+def test_a_write_wakes_exactly_the_polls_whose_range_holds_its_key(cluster, key):
+    bounds = [b"", b"a", b"a\0", b"ab", b"a\xff", b"b", b"c", b"\xff"]
+    polls = {span: cluster.poll(cluster.follower, *span) for span in product(bounds, [*bounds, None])}
+
+    cluster.do(kv.Put(key, b""))
+    cluster.pass_time(100)
+
+    woken = {span: cluster.page(number).changes[0].key for span, number in polls.items() if cluster.is_answered(number)}
+    assert woken == {(start, end): key for start, end in polls if start <= key and (end is None or key < end)}
+
+
+def test_a_quiet_poll_times_out_with_a_later_position(cluster):
+    number = cluster.poll(cluster.leader, wait_ms=200)
+    cluster.do(kv.Put(b"x", b""))
+    cluster.pass_time(190)
+    assert not cluster.is_answered(number)
+
+    cluster.pass_time(10)
+
+    assert (cluster.page(number).changes, cluster.page(number).next_revision) == ([], 3)
+
+
+def test_a_quiet_poll_is_answered_before_the_history_passes_it(cluster):
+    cluster.do(co.LimitHistory(rows_max=8))
+    number = cluster.poll(cluster.leader)
+
+    for _ in range(2):
+        cluster.do(kv.Put(b"x", b""))
+
+    assert cluster.page(number).next_revision == 4
+
+
+def test_a_poll_learns_that_its_changes_were_trimmed(cluster):
+    cluster.do(co.LimitHistory(rows_max=1))
+    number = cluster.poll(cluster.leader)
+
+    cluster.do(kv.batch([kv.Put(b"a", b""), kv.Put(b"x", b"")]))
+
+    assert cluster.answer(number)[0] == wire.COMPACTED
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_partitioned_replica_ends_its_polls_and_refuses_new_ones(cluster, role):
+    name = getattr(cluster, role)
+    number = cluster.poll(name)
+
+    cluster.cut = {name}
+    cluster.pass_time(1500)
+
+    assert cluster.page(number).changes == []
+    assert cluster.answer(cluster.poll(name))[0] == wire.NOT_LEADER
+
+
+def test_the_number_of_polls_is_limited(cluster, monkeypatch):
+    monkeypatch.setattr("aegis_replication._core.coordination.polls.POLLS_MAX", 1)
+    cluster.poll(cluster.leader)
+
+    assert cluster.answer(cluster.poll(cluster.leader))[0] == wire.OVERLOADED
+
+
+def test_a_lease_lasts_its_ttl_from_the_last_renewal_and_then_the_log_is_idle(leased):
+    leased.pass_time(930)
+    assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
+
+    leased.pass_time(990)
+    assert leased.key_count() == 1
+    leased.pass_time(20)
+
+    assert leased.key_count() == 0
+    log = leased.replica(leased.leader).raft.log
+    last_index = log.last_index
+    leased.pass_time(1500)
+    assert log.last_index == last_index
+
+
+def test_an_outage_expires_no_lease(leased):
+    leased.cut = set(leased.names)
+    leased.pass_time(3000)
+
+    leased.cut = set()
+    leased.elect()
+
+    assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
+
+
+def test_a_backup_pause_expires_no_lease(leased):
+    commands = leased.replica(leased.leader).commands
+    commands.pauses += 1
+    leased.pass_time(2000)
+
+    commands.pauses -= 1
+
+    assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
+
+
+def test_frequent_leader_changes_keep_no_abandoned_lease_alive(leased):
+    for _ in range(15):
+        leased.replica(leased.leader).raft.transfer()
+        leased.pass_time(250)
+
+    assert leased.replica(leased.leader).raft.term > 10
+    assert leased.key_count() == 0
+
+
+def test_a_renewal_passes_backpressure():
+    cluster = Cluster(limits=ReplicaLimits(waiting_commands=2))
+    cluster.do(co.Grant(5, 1000))
+
+    numbers = [cluster.send(each) for each in [kv.Put(b"a", b"")] * 3 + [co.Renew((5,))]]
+    cluster.run()
+
+    assert [cluster.answer(number)[0] for number in numbers[2:]] == [wire.OVERLOADED, wire.OK]
+
+
+def test_more_keys_than_one_tick_takes_expire_on_time(cluster):
+    cluster.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=100) for number in range(2100)))
+    cluster.pass_time(90)
+    assert cluster.key_count() == 2100
+
+    cluster.pass_time(10)
+
+    assert cluster.key_count() == 0
+
+
+def test_a_split_returns_polls_and_both_shards_expire_the_lease_after_a_restart():
+    cluster = ShardedEngines(strategy="range", auto_rebalance=False, format_highest=FORMAT_HIGHEST)
+    head = wire.GENERATION.pack(1)
+    for command in (co.Grant(5, 8000), kv.Store(b"a", b"", 5), kv.Store(b"z", b"", 5)):
+        assert cluster.ask_leader(wire.COMMAND, SHARD, head + encode((b"", 0, 0, command)))[0] == wire.OK
+    poll = cluster.send("n2", wire.READ, SHARD, head + wire.encode_read(0, encode(co.Changes(b"", None, 4, 0, 5000))))
+
+    cluster.split(b"m")
+    cluster.rest()
+    cluster.kill(*cluster.founders)
+    for name in cluster.founders:
+        cluster.start(name)
+
+    assert cluster.replies[poll][0] == wire.DROPPED
+    assert (cluster.get(b"a"), cluster.get(b"z")) == (b"", b"")
+    cluster.pass_time(8000)
+    assert (cluster.get(b"a"), cluster.get(b"z")) == (None, None)

@@ -1,0 +1,254 @@
+"""The history, leases and deadlines of a key-value machine, also with transactions, splits and snapshots."""
+
+from random import Random
+
+import msgspec
+import pytest
+
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
+from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication.errors import InvalidArgument, ProtocolError
+from aegis_replication.log import Kind, make_entry
+from aegis_replication.state_machine import commands as kv
+from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
+
+FIRST, SECOND = (transaction_id(3, bytes(16), sequence) for sequence in (1, 2))
+encode = msgspec.msgpack.encode
+
+
+class Group:
+    """A shard's machine that is tracked from revision 1 on, or restored from `pieces`."""
+
+    def __init__(self, pieces=None):
+        self.machine, self.now_ms = shard_machine(), 10_000
+        if pieces is None:
+            self.do(co.Track(77))
+        else:
+            self.machine.restore(pieces)
+
+    def do(self, *commands):
+        payload = encode([(b"", 0, 0, command) for command in commands])
+        entry = make_entry(2, 1, 1, Kind.COMMANDS, payload, count=len(commands), stamp=self.now_ms << 16, format=3)
+        return self.machine.apply(entry)[-1]
+
+    def ask(self, query):
+        result = self.machine.query(encode(query))
+        return result if type(result) is Failure else query.decode_result(encode(result))
+
+    def keys(self):
+        return list(self.machine.inner.store.keys())
+
+    def changes(self, revision=2):
+        return self.ask(co.Changes(b"", None, revision)).changes
+
+
+def random_command(random, step):
+    def operation():
+        key, value = b"%d" % random.randrange(6), random.choice((b"1", b"text"))
+        expiring = kv.Store(key, value, lease), kv.Store(key, value, 0, 900), kv.Touch(key, random.choice((0, 500)))
+        plain = kv.Put(key, value), kv.Take(key), kv.Increment(key), kv.DeleteRange(key, b"3")
+        return random.choice([*expiring, *plain, kv.CompareAndStore(key, value, None, 0, lease)])
+
+    lease, id_ = random.randint(1, 2), random.choice((FIRST, SECOND))
+    batch = kv.batch([operation(), operation()])
+    leases = co.Grant(lease, 3000), co.Renew((lease,)), co.Revoke(random.randint(1, 6)), co.Tick(1, 100 * step)
+    two_phase = Prepare(id_, batch), Resolve(((id_, random.random() < 0.8),))
+    return random.choice([operation(), operation(), batch, *leases, *two_phase])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_past_reads_indexes_and_snapshots_agree_with_the_items(seed):
+    random, group, restarted, mirror, states, revision = Random(seed), Group(), Group(), {}, {}, 1
+    for step in range(400):
+        if step % 20 == 0:
+            restarted = Group(restarted.machine.freeze())
+        group.now_ms = restarted.now_ms = group.now_ms + 100
+        command = random_command(random, step)
+
+        assert group.do(command) == restarted.do(command)
+
+        for change in group.changes(revision + 1):
+            assert mirror.pop(change.key, None) == (change.before and (change.before.value, change.before.version))
+            if change.after:
+                mirror[change.key] = (change.after.value, change.after.version)
+        inner = group.machine.inner
+        revision, items = inner.revision, dict(inner.store.items())
+        assert mirror == {key: item[:2] for key, item in items.items()} == states.setdefault(revision, dict(mirror))
+        assert sorted(inner.tracked.due_keys(2**62)) == [key for key, item in items.items() if any(item[5:])]
+        leased = [key for lease in inner.tracked.leases.since(1) for key in inner.tracked.keys_of(lease.id)]
+        assert sorted(leased) == [key for key, item in items.items() if any(item[4:5])]
+    assert group.machine.digest() == restarted.machine.digest()
+    for at, state in states.items():
+        page = group.ask(co.Select(at=at, limit=2))
+        pairs = page.items + (group.ask(co.Select(page.cursor, at=at)).items if page.cursor else [])
+        assert [(key, (item.value, item.version)) for key, item in pairs] == sorted(state.items())
+
+
+def test_only_select_returns_the_metadata_of_an_item():
+    group = Group()
+
+    group.do(kv.Put(b"a", b"0"), kv.Store(b"a", b"1", ttl_ms=500), kv.Increment(b"a"))
+
+    assert group.ask(co.Select()).items == [(b"a", co.WholeItem(b"2", 4, 2, 3, 0, 10_500))]
+    plain = [group.machine.query(encode(each)) for each in (kv.Get(b"a"), kv.GetMany((b"a",)), kv.Range())]
+    assert plain == [(b"2", 4), [(b"2", 4)], ([(b"a", b"2", 4)], None)]
+    assert group.do(kv.Take(b"a")) == (b"2", 4)
+
+
+def test_a_put_clears_a_ttl_and_a_touch_extends_it():
+    group = Group()
+    group.do(*(kv.Store(key, b"", ttl_ms=500) for key in (b"a", b"b", b"c")), kv.Put(b"a", b""), kv.Touch(b"b", 501))
+
+    group.now_ms += 500
+    group.do(co.Tick(1, 0))
+
+    assert (group.keys(), group.changes()[-1].cause) == ([b"a", b"b"], co.EXPIRY)
+
+
+def test_a_lease_expires_by_the_lease_clock_of_the_current_term():
+    group = Group()
+    group.do(co.Grant(5, 1000), kv.Store(b"b", b"", 5), kv.Store(b"a", b"", 5), co.Tick(1, 400), co.Renew((5,)))
+    group.now_ms += 10**9
+
+    group.do(co.Tick(1, 1399), co.Tick(2, 9999))
+    assert group.ask(co.LeaseKeys(5)).keys == (b"a", b"b")
+    group.do(co.Tick(1, 1400))
+
+    assert [(change.revision, change.key) for change in group.changes(4)] == [(4, b"a"), (4, b"b")]
+    assert group.do(co.Renew((5,))) == [0]
+    assert group.do(kv.batch([kv.Put(b"x", b""), kv.Store(b"a", b"", 5)])).status == LEASE_NOT_FOUND
+    assert group.keys() == []
+
+
+def test_a_lease_belongs_to_its_owner_and_the_number_of_leases_is_limited(monkeypatch):
+    monkeypatch.setattr("aegis_replication.state_machine._tracking.commands.LEASES_MAX", 2)
+    group = Group()
+    group.do(co.Grant(1, 1000, b"ada"), co.Grant(2, 1000, b"bob"))
+
+    results = [group.do(each) for each in (co.Grant(1, 1000, b"bob"), co.Renew((1, 2), b"bob"), co.Revoke(1, b"bob"))]
+
+    assert results == [False, [0, 1000], False]
+    assert [lease.id for lease in group.ask(co.Leases(owner=b"bob")).leases] == [2]
+    assert group.ask(co.Leases(limit=1)).cursor == 2
+    assert group.do(co.Grant(3, 1000)).status == INVALID
+    assert group.do(co.Revoke(1)) is True
+
+
+def test_a_tick_expires_a_bounded_batch():
+    group = Group()
+    group.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=1) for number in range(1200)))
+
+    group.now_ms += 1
+    group.do(co.Tick(1, 0))
+
+    assert len(group.keys()) == 200
+
+
+def test_a_fence_outlives_its_lease_until_the_transaction_is_resolved():
+    group = Group()
+    token = group.do(co.Grant(5, 1000), kv.Store(b"lock", b"", 5))
+    fenced = kv.batch([], [kv.Condition(b"lock", expect_version=token)])
+
+    group.do(Prepare(FIRST, fenced), co.Tick(1, 1000))
+
+    assert group.keys() == [b"lock"]
+    assert group.do(Prepare(SECOND, fenced)).status == REFUSED
+    group.do(Resolve(((FIRST, True),)))
+    assert group.keys() == []
+
+
+def test_a_transaction_commits_whole_after_its_lease_has_ended():
+    group = Group()
+    group.do(co.Grant(5, 1000), Prepare(FIRST, kv.batch([kv.Store(b"a", b"", 5), kv.Put(b"b", b"")])), co.Revoke(5))
+    assert is_locked(group.ask(co.Select()))
+
+    group.do(Resolve(((FIRST, True),)))
+
+    rows = [(change.revision, change.key, change.after and change.after.version) for change in group.changes()]
+    assert rows == [(3, b"a", 2), (3, b"b", 2), (4, b"a", None)]
+
+
+@pytest.mark.parametrize("trim", [co.LimitHistory(rows_max=2), co.LimitHistory(bytes_max=150), co.Compact(2)])
+def test_whole_revisions_are_trimmed(trim):
+    group = Group()
+    group.do(kv.batch([kv.Put(b"a", b""), kv.Put(b"b", b"")]), kv.Delete(b"a"))
+
+    assert group.do(trim) == 2
+
+    assert group.ask(co.TrackingStats()).rows == len(group.changes(3)) == 1
+    assert len(group.ask(co.Select(at=2)).items) == 2
+    assert group.ask(co.Select(at=1)).status == group.ask(co.Changes(b"", None, 2)).status == COMPACTED
+    assert (group.ask(co.Select(at=4)).status, group.do(co.Compact(4)).status) == (BEHIND, INVALID)
+
+
+def test_a_page_may_end_inside_a_revision():
+    group = Group()
+    group.do(kv.batch(kv.Put(key, bytes(600_000)) for key in (b"a", b"b", b"c")))
+
+    first = group.ask(co.Changes(b"", None, 2))
+    second = group.ask(co.Changes(b"", None, first.next_revision, first.next_position))
+
+    assert [[change.key for change in page.changes] for page in (first, second)] == [[b"a", b"b"], [b"c"]]
+    assert (second.next_revision, second.next_position) == (3, 0)
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_a_split_divides_the_history_and_copies_the_leases(strategy):
+    parent = Group()
+    stores = [kv.Store(bytes([number]), b"", 5) for number in range(0, 256, 8)]
+    parent.do(co.Tick(1, 300), co.Grant(5, 1000), kv.batch(stores))
+    changes = parent.changes()
+
+    parent.do(Split(strategy, b"\x80"))
+
+    for half in (parent, Group(parent.machine.inner.split_off.first_snapshot())):
+        assert 0 < len(half.keys()) < len(stores)
+        assert half.changes() == [change for change in changes if change.key in half.keys()]
+        assert half.ask(co.Select()).header == co.Header(77, 2, 1, 0, 10_000, 300)
+        assert list(half.ask(co.LeaseKeys(5)).keys) == half.keys()
+        half.do(co.Tick(1, 1300))
+        assert half.keys() == []
+
+
+def test_two_restores_of_one_backup_keep_the_leases_and_accept_no_foreign_cursor():
+    original = Group()
+    original.do(co.Grant(5, 1000), kv.Store(b"a", b"", 5))
+    early, late = (Group(original.machine.freeze()) for _ in range(2))
+
+    early.do(kv.Lift(1000))
+    late.do(kv.Lift(2000))
+
+    for header in (original.ask(co.Select()).header, late.ask(co.Select()).header):
+        assert early.ask(co.Changes(b"", None, header.revision + 1, 0, 0, header.history_id)).status == COMPACTED
+    assert early.ask(co.TrackingStats()).rows == 0
+    assert early.ask(co.Leases()).leases == original.ask(co.Leases()).leases
+
+
+def test_a_snapshot_ignores_later_writes_and_a_truncated_one_changes_nothing():
+    group = Group()
+    group.do(co.Grant(5, 1000), kv.Store(b"a", b"", 5))
+    pieces, lazy = list(group.machine.freeze()), group.machine.freeze()
+    group.do(co.Revoke(5), co.Compact(3))
+    digest = group.machine.digest()
+
+    for count in range(len(pieces)):
+        with pytest.raises(ProtocolError):
+            group.machine.restore(pieces[:count])
+
+    assert (list(lazy), group.machine.digest()) == (pieces, digest)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(kv.Store(b"", b"", -1), kv.Store(b"", b"", 1, 1), kv.batch([kv.Touch(b"", 2**63)]), co.Grant(0, 1000)),
+        *(co.Grant(1, 999), co.Renew((1,) * 1001), co.Revoke(1, bytes(17)), co.LimitHistory(-1)),
+        *(co.Track(1), co.Tick(1, 1)),
+    ],
+)
+def test_an_invalid_command_is_refused_before_it_is_logged(command):
+    with pytest.raises(InvalidArgument):
+        shard_machine().check(encode((b"", 0, 0, command)))
