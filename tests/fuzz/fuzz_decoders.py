@@ -38,7 +38,7 @@ from aegis_replication.errors import (
 from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMeta, decode_entry, make_entry
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.state_machine import commands
+from aegis_replication.state_machine import commands, coordination
 from aegis_replication.state_machine._user.member_programs import Program, describe_commands
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
@@ -90,8 +90,8 @@ MESSAGES = [
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
 COMMANDS = samples_of(
     tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution]
-)
-QUERIES = samples_of(commands.Query | two_phase.Unsettled)
+) + samples_of(tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand])
+QUERIES = samples_of(commands.Query | coordination.TrackingQuery | two_phase.Unsettled)
 ORDERS = {
     wire.ADMIN: (admin.decode_admin, samples_of(admin.AdminRequest)),
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),
@@ -102,7 +102,9 @@ ORDERS = {
 }
 REQUESTS = {wire.COMMAND: COMMANDS, wire.QUERY: QUERIES} | {kind: each[1] for kind, each in ORDERS.items()}
 DETAILS = samples_of(str | tuple[str, str]) + samples_of(tuple[str, int, int, str]) + samples_of(tuple[str, bytes])
+TRACKING = (coordination.Track(1), coordination.Grant(1, 1000), commands.Store(b"l", b"v", 1))
 SHARD = shard_machine()
+SHARD.inner.handlers[coordination.Track](TRACKING[0])
 check_rights = partial(Permissions(has_keys=True, is_sharded=False).check, Rights("u", [rules.Role("admin", b"k")]))
 
 
@@ -204,11 +206,12 @@ def _state(machine: Any, pieces: Sequence[bytes]) -> tuple[Callable[[bytes], Any
     return lambda data: machine.restore(data.split(b"\xc1")), [b"\xc1".join(pieces)]
 
 
-def _shard_pieces() -> list[bytes]:
+def _shard_pieces(*first: object) -> list[bytes]:
     """Return the state of a shard that has split, with a session, a key, a lock and the record of a commit."""
     machine, session, part = shard_machine(), b"s" * 16, commands.Batch((commands.Put(b"k", b"v"),))
     asked = (
         None,
+        *first,
         Split("range", b"x"),
         two_phase.Commit(b"c" * 28, part, (2,)),
         commands.Increment(b"k"),
@@ -297,6 +300,7 @@ DECODERS = {
     "snapshot-state": one_of(
         (ProtocolError, *ON_DISK),
         _state(shard_machine(), _shard_pieces()),
+        _state(shard_machine(), _shard_pieces(*TRACKING)),
         _state(catalog_machine(), [next(catalog_machine().freeze()), samples_of(Catalog)[0]]),
     ),
     "backup-file": one_of(

@@ -237,4 +237,5 @@ def test_a_split_returns_polls_and_both_shards_expire_the_lease_after_a_restart(
     assert cluster.replies[poll][0] == wire.DROPPED
     assert (cluster.get(b"a"), cluster.get(b"z")) == (b"", b"")
     cluster.pass_time(8000)
-    assert (cluster.get(b"a"), cluster.get(b"z")) == (None, None)
+    count = wire.GENERATION.pack(2) + encode(kv.Count())
+    assert [cluster.ask_leader(wire.QUERY, shard, count) for shard in (SHARD, SHARD + 1)] == [(wire.OK, 0)] * 2
