@@ -66,7 +66,8 @@ def test_the_table_of_kinds_is_complete_and_right() -> None:
 def test_the_table_of_statuses_is_complete_and_right() -> None:
     names = ("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN",
              "NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL",
-             "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED")  # fmt: skip
+             "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED",
+             "COMPACTED", "LEASE_NOT_FOUND")  # fmt: skip
 
     assert table("| status | name |") == {name: vars(wire)[name] for name in names}
 
