@@ -1,1 +1,1 @@
-"""The machines that are replicated: the key-value machine, users' own ones, and the sessions that make retries safe."""
+"""The replicated state machines, and the sessions that deduplicate retries."""

@@ -1,8 +1,8 @@
 """The contract between a replica and the machine that it replicates.
 
-A replica knows a `Machine`, or a `DurableMachine` that keeps its state on a disk of its own. Programs write one of the
+A replica knows a `Machine`, or a `DurableMachine` that keeps its state in its own storage. Programs write one of the
 simpler kinds, a `CommandMachine` or a `DurableCommandMachine`. `SessionMachine` and `DurableSessionMachine` make the
-former out of the latter: they decode entries and recognise commands that clients send again.
+former out of the latter: they decode entries and deduplicate retried commands.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ NOT_AN_INTEGER: Final = 8
 """An increment met a value that is no integer, or its sum is too large. Nothing was changed."""
 
 REFUSED: Final = 9
-"""The command can't be carried out now. It leaves no trace, so its client may send it again."""
+"""The command can't be applied now. It leaves no trace, so its client may send it again."""
 
 BEHIND: Final = 17
 """The query names a revision that this replica hasn't reached."""
@@ -72,19 +72,19 @@ class Machine(Protocol):
         """Return the payload of one entry that holds these checked commands, in this order."""
 
     def apply(self, entry: Entry) -> Sequence[Any]:
-        """Carry out an entry of commands. Return a result for each, in order: a msgpack-able value or a Failure."""
+        """Apply an entry of commands. Return a result for each, in order: a msgpack-able value or a Failure."""
 
     def query(self, query: bytes) -> Any:
         """Answer a read with a msgpack-able value or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state as of now, as bounded pieces that are made as they are pulled.
+        """Return a consistent copy of the state as of now, as bounded pieces that are built on demand.
 
         Equal states give equal pieces, on every node and under every PYTHONHASHSEED.
         """
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by the one that `freeze` wrote. A large one is better restored by `restore_in_steps`."""
+        """Replace the state with the one that `freeze` wrote. A large one is better restored by `restore_in_steps`."""
 
     def digest(self) -> str:
         """Return a short hexadecimal digest of `comparable_pieces`. Replicas that applied the same entries agree."""
@@ -92,9 +92,9 @@ class Machine(Protocol):
 
 @runtime_checkable
 class DurableMachine(Machine, Protocol):
-    """A Machine that keeps its state on a disk of its own, with the last entry whose effect it holds.
+    """A Machine that keeps its state in its own storage, with the last entry whose effect it holds.
 
-    After a restart it is given only the entries behind that one. It may forget what it did since its last `sync`, and
+    After a restart it is given only the entries after that one. It may forget what it did since its last `sync`, and
     is given those entries again. So it must forget all after some entry, effects and position together.
     """
 
@@ -127,7 +127,7 @@ class CommandMachine(Protocol):
     """
 
     def begin(self, entry: Entry) -> None:
-        """Note the entry of the next commands. Its stamp is their clock."""
+        """Record the entry whose commands come next. Its stamp is their clock."""
 
     def check(self, command: Any) -> None:
         """Raise InvalidCommand or LimitExceeded for a command that is out of bounds. Doesn't depend on the state."""
@@ -136,10 +136,10 @@ class CommandMachine(Protocol):
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
+        """Return a consistent snapshot of the state, as pieces that are built on demand."""
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by the one that `freeze` wrote. If it raises, the state is as it was."""
+        """Replace the state with the one that `freeze` wrote. If it raises, the state is as it was."""
 
 
 SessionRows = Mapping[bytes, bytes | None]
@@ -147,10 +147,10 @@ SessionRows = Mapping[bytes, bytes | None]
 
 
 class DurableCommandMachine(Protocol):
-    """A CommandMachine that keeps its state on a disk of its own (SQLite, LMDB, files). Programs write this kind.
+    """A CommandMachine that keeps its state in its own storage (SQLite, LMDB, files). Programs write this kind.
 
     For each entry, handlers change the state within one transaction, from `begin` to `commit`. Clients' sessions are
-    part of the state: without them, a command that a client sends again after a restart would be carried out twice.
+    part of the state: without them, a command that a client sends again after a restart would be applied twice.
     """
 
     kind: str
@@ -166,7 +166,7 @@ class DurableCommandMachine(Protocol):
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state, as pieces that are made as they are pulled.
+        """Return a consistent snapshot of the state, as pieces that are built on demand.
 
         The copy leaves out the sessions. It shows the state as of this call while entries change it.
         """
@@ -193,7 +193,7 @@ class DurableCommandMachine(Protocol):
         """Make durable all that was committed, and this position, which has no further effects."""
 
     def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: SessionRows) -> None:
-        """Replace the state by the one that `freeze` wrote, with only these rows and this position: durably, as one.
+        """Replace the state with the one that `freeze` wrote, with only these rows and this position: durably, as one.
 
         If it raises, or the process ends meanwhile, the state is as it was.
         """
@@ -210,7 +210,7 @@ COMPARABLE_FORMAT: Final = 1
 
 
 def comparable_pieces(machine: Machine | CommandMachine) -> Iterator[bytes]:
-    """Return the state as of now, for comparing replicas, as bounded pieces that are made as they are pulled.
+    """Return the state as of now, for comparing replicas, as bounded pieces that are built on demand.
 
     Joined, the pieces are equal on all replicas that have applied the same entries: whether a replica applied them all,
     restored a snapshot, or was started again; under every hash seed, version of Python and (in a rolling update)
@@ -250,7 +250,7 @@ def restore_in_steps(machine: Machine | CommandMachine, pieces: Iterable[bytes])
 
 
 def first_step(steps: Steps) -> Any:
-    """Take the first step. Return the result if there was only one, else `steps`, of which the others are left."""
+    """Run the first step. If it was the only one, return the result; otherwise return the remaining steps."""
     try:
         next(steps)
     except StopIteration as end:
@@ -259,7 +259,7 @@ def first_step(steps: Steps) -> Any:
 
 
 def finish(steps: Steps) -> Any:
-    """Take all steps that are left, and return their result."""
+    """Run all remaining steps, and return their result."""
     while True:
         try:
             next(steps)

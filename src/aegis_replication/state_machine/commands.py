@@ -1,7 +1,7 @@
-"""Commands and queries of the key-value machine, their results, and all of them as bytes.
+"""The commands and queries of the key-value machine, their results, and their encoding.
 
 A command or query is a msgpack array whose first element is its tag. Results have no tag, since the caller knows what
-it asked. Tags are part of the format for ever: never reuse one.
+it asked. Tags are part of the format forever: never reuse one.
 """
 
 from collections.abc import Iterable, Sequence
@@ -25,7 +25,7 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message,
 SESSION_BYTES = 16
 
 NO_SESSION: SessionId = b""
-"""In place of a session in a command that is applied each time it comes."""
+"""The session id of a command that is not deduplicated."""
 
 KEYS_PER_REPLY_MAX = 10_000
 """The highest `limit` of a query, and the most keys of a GetMany."""
@@ -50,7 +50,7 @@ class Item(_Result, frozen=True):
 
 
 class KeyValue(_Result, frozen=True):
-    """One line of a range."""
+    """One row of a range."""
 
     key: bytes
     value: bytes
@@ -58,14 +58,14 @@ class KeyValue(_Result, frozen=True):
 
 
 class Page(_Result, frozen=True):
-    """A part of a range. `cursor` is the `start` of the next part; None after the last one."""
+    """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
 
     items: tuple[KeyValue, ...]
     cursor: bytes | None
 
 
 class KeyPage(_Result, frozen=True):
-    """A part of a range's keys. `cursor` is the `start` of the next part; None after the last one."""
+    """A page of a range's keys. `cursor` is the `start` of the next page, or None after the last one."""
 
     keys: tuple[bytes, ...]
     cursor: bytes | None
@@ -221,7 +221,7 @@ class DeleteRange(Message, frozen=True, tag=6):
 
 
 class Store(Message, frozen=True, tag=17):
-    """Set `key` to `value` until `lease` ends or `ttl_ms` have passed (both 0: for ever). Result: the new version.
+    """Set `key` to `value` until `lease` ends or `ttl_ms` have passed (both 0: forever). Result: the new version.
 
     If the lease doesn't exist, the status is LEASE_NOT_FOUND. A later Put clears the expiry; an Increment keeps it.
     """
@@ -288,7 +288,7 @@ class Touch(Message, frozen=True, tag=19):
 
 
 class Condition(StrictArray, frozen=True):
-    """What `key` must hold for a batch to be carried out. `expect` and `expect_version` are those of CompareAndSet."""
+    """What `key` must hold for a batch to be applied. `expect` and `expect_version` are those of CompareAndSet."""
 
     key: bytes
     expect: bytes | None = None
@@ -308,9 +308,9 @@ Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteR
 
 
 class Batch(Message, frozen=True, tag=7):
-    """Carry out all operations in this order, or none. All keys written get the same version. Result: BatchResult.
+    """Apply all operations in this order, or none. All keys written get the same version. Result: BatchResult.
 
-    None is carried out if a condition doesn't hold, or if a CompareAndSet or an Increment among them fails. After a
+    None is applied if a condition doesn't hold, or if a CompareAndSet or an Increment among them fails. After a
     failed Increment the answer is NOT_AN_INTEGER.
     """
 
@@ -424,7 +424,7 @@ class GetMany(Message, frozen=True, tag=34):
 class Range(Message, frozen=True, tag=35):
     """Read the keys and values of [start, end) (end None: to the last key).
 
-    Result: Page, which ends after `limit` lines or at REPLY_BYTES_MAX.
+    Result: Page, which ends after `limit` rows or at REPLY_BYTES_MAX.
     """
 
     start: bytes = b""
@@ -443,7 +443,7 @@ class Range(Message, frozen=True, tag=35):
 
 
 class Keys(Message, frozen=True, tag=36):
-    """Read the keys alone of [start, end). Result: KeyPage, which ends like a Range's Page."""
+    """Read only the keys of [start, end). Result: KeyPage, with the limits of a Range's Page."""
 
     start: bytes = b""
     end: bytes | None = None
@@ -477,7 +477,7 @@ class Count(Message, frozen=True, tag=37):
 
 
 class Stats(Message, frozen=True, tag=38):
-    """Ask how large the state is. Result: MachineStats."""
+    """Read the number of keys and the revision. Result: MachineStats."""
 
     result = MachineStats
 
@@ -549,7 +549,7 @@ def keys_of(command: Message | Condition) -> Sequence[bytes]:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the first key behind all that begin with `prefix`: the `end` of their range; None if there is none."""
+    """Return the exclusive end of the range of keys that begin with `prefix`, or None if it is unbounded."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
 
@@ -567,7 +567,7 @@ def text_key(key: bytes | str) -> bytes:
     if isinstance(key, str):
         return encoded_text(key)
     if isinstance(key, bytes):
-        return bytes(key)  # of a class of its own, such as numpy's, it couldn't be sent
+        return bytes(key)  # a subclass, such as numpy's, can't be encoded
     raise InvalidArgument(f"key {key!r} is a {type(key).__name__}: give bytes or text")
 
 

@@ -17,7 +17,7 @@ EXPECTED = "expected"
 
 
 class CommandType(Enum):
-    """The original's kinds of commands. Only the first five are carried out here. The others are refused."""
+    """The original's kinds of commands. Only the first five are applied here. The others are refused."""
 
     GET = "Get"
     SET = "Set"
@@ -62,7 +62,7 @@ class Command(msgspec.Struct, frozen=True):
         if self.command_type in (CommandType.SET, CommandType.COMPARE_AND_SWAP) and self.value is None:
             raise InvalidCommand(f"{self.command_type.value} of {self.key!r} needs a value")
 
-    # --- makers ---
+    # --- constructors ---
 
     @classmethod
     def get(cls, key: str) -> "Command":
@@ -138,7 +138,7 @@ class Command(msgspec.Struct, frozen=True):
 
     @property
     def is_write(self) -> bool:
-        """Whether this is no get."""
+        """Whether the command is anything but a get."""
         return self.command_type is not CommandType.GET
 
     def native(self) -> Any:
@@ -179,7 +179,7 @@ class CommandResult(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, command: Command, result: Any) -> "CommandResult":
-        """Make it of the machine's answer to `command.native()`: the result, or the error that came instead."""
+        """Build a result from the machine's answer to `command.native()`, or from its error."""
         if isinstance(result, AegisError):
             return cls(False, error=str(result))
         match command.command_type:

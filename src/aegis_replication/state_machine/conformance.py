@@ -1,4 +1,4 @@
-"""Checks that a program's DurableCommandMachine, a machine on a disk of its own, keeps its contract."""
+"""Checks that a program's DurableCommandMachine, a machine in its own storage, keeps its contract."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
@@ -16,11 +16,11 @@ _GROUP, _TERM = 1, 3
 
 
 def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
-    """Raise AssertionError if a machine breaks its contract, and say which sentence of it.
+    """Raise AssertionError, naming the rule, if a machine breaks its contract.
 
     `make(name)` must return a machine, not opened yet, on the storage of that name. For the same name it is the same
     storage, whichever machine used it before. Give two dozen `commands` or more. Each must change the state, and change
-    it again if it is carried out twice.
+    it again if it is applied twice.
     """
     entries = list(_entries(commands))
     if len(entries) < 12:
@@ -106,7 +106,7 @@ def _goes_on(make: Make, entries: Sequence[Entry]) -> None:
 
 
 def _same_commands(entry: Entry) -> Entry:
-    """Return the entry behind `entry`, with the same commands again."""
+    """Return the entry after `entry`, with the same commands."""
     return make_entry(
         _GROUP, _TERM, entry.index + 1, Kind.COMMANDS, bytes(entry.payload), count=entry.count, stamp=entry.stamp + 1
     )
@@ -147,7 +147,7 @@ def _freezes_a_moment(make: Make, entries: Sequence[Entry]) -> None:
 
 
 def _restores(make: Make, entries: Sequence[Entry]) -> None:
-    """Check that a restored copy replaces the whole state, and that one that breaks off changes nothing."""
+    """Check that a restore replaces the whole state, and that an interrupted one changes nothing."""
     source = _applied(make, "source", entries)
     pieces, position = list(source.freeze()), EntryId(_TERM, entries[-1].index)
     digest = source.digest()

@@ -1,4 +1,4 @@
-"""Sessions of a machine on a disk of its own, so that it carries out each command once after any crash.
+"""Sessions for a machine with its own storage, which deduplicate commands across crashes.
 
 The sessions are stored in the machine's own state, in one transaction with the effects of an entry and its position.
 So a crash undoes all three together, and the log restores them together (thesis §5.2, §6.3).
@@ -87,7 +87,7 @@ class DurableSessionMachine(SessionMachine):
         return rows
 
     def sync(self, position: EntryId) -> None:
-        """Make durable all that was applied up to `position`."""
+        """Make all entries up to `position` durable."""
         self.own.sync(position.term, position.index)
 
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
@@ -111,5 +111,5 @@ class DurableSessionMachine(SessionMachine):
         raise AssertionError("a state on a disk of its own comes with a position: restore_at")
 
     def close(self) -> None:
-        """Have the wrapped machine release its disk."""
+        """Close the storage of the wrapped machine."""
         self.own.close()

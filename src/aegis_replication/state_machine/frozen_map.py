@@ -1,7 +1,7 @@
-"""Copies of a large map that goes on changing, made a piece at a time.
+"""Copy-on-write snapshots of a large map, built one piece at a time.
 
 Copying a million keys at once takes longer than a heartbeat may wait. Here the copy is made as its pieces are pulled,
-each in about a millisecond. A value that is overwritten before its piece was made is kept aside, for which each write
+each in about a millisecond. A value that is overwritten before its piece was made is saved, for which each write
 pays one look-up. So a copy needs memory only for what is written until it is done.
 """
 
@@ -24,8 +24,8 @@ class FrozenMap:
     __slots__ = ("__weakref__", "_before", "_gone", "_items", "_keys", "_last")
 
     def __init__(self, items: dict[bytes, Stored], keys: Any, after: bytes | None = None) -> None:
-        """With `after`, the copy holds only the keys behind that one."""
-        # The map itself, which goes on changing.
+        """If `after` is given, the copy holds only greater keys."""
+        # The live map.
         self._items, self._keys = items, keys
         # The former items of keys that were written since, and that no piece holds yet; None for keys that were absent.
         self._before: dict[bytes, Stored | None] = {}
@@ -45,7 +45,7 @@ class FrozenMap:
             self._gone.add(key)
 
     def pieces(self, piece_bytes: int) -> Iterator[list[Row]]:
-        """Yield pieces: lists of (key, value, version). A piece ends after the line that passes `piece_bytes`."""
+        """Yield lists of rows. Each list ends with the row that brings its size to `piece_bytes`."""
         lines: list[Any] = []
         while True:
             size = 0
@@ -68,7 +68,7 @@ class FrozenMap:
             lines = []
 
     def _remaining(self) -> Iterator[bytes]:
-        """Yield, in order, the keys behind the last one that a piece holds."""
+        """Yield, in order, the keys after the last one in any piece."""
         living: Iterator[bytes] = self._keys.irange(self._last, None, (False, True))
         if not self._gone:
             return living
@@ -76,7 +76,7 @@ class FrozenMap:
 
 
 class FrozenMaps:
-    """The copies of one map that are being made. A copy that nobody holds any more is forgotten by itself."""
+    """The open snapshots of one map. They are weakly referenced, so an abandoned one is dropped."""
 
     __slots__ = ("alive",)
 

@@ -146,7 +146,7 @@ class KeyValueMachine:
         self.store: OrderedStore = MemoryStore() if store is None else store
         if len(self.store):
             raise InvalidArgument("the store already holds keys, whose versions would repeat: give an empty store")
-        # Only rises. Invariant: no committed item has a higher version.
+        # Monotonic. Invariant: no committed item has a higher version.
         self._revision = 0
         self._pending: _WriteSet | None = None  # set while `_transact` runs operations
         self._observer: Observer | None = None
@@ -366,12 +366,12 @@ class KeyValueMachine:
     # --- atomic writes ---
 
     def _single(self, operation: Operation) -> Steps:
-        """Carry out one operation atomically, and return its result."""
+        """Apply one operation atomically, and return its result."""
         results, failure = yield from self._transact((operation,), self._revision + 1)
         return results[0] if failure is None else failure
 
     def _batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
-        """Check the conditions of a batch, then carry out all of its operations or none."""
+        """Check the conditions of a batch, then apply all of its operations or none."""
         for position, condition in enumerate(command.conditions):
             if not self._holds(condition):
                 return BatchResult(False, (), position)
@@ -389,7 +389,7 @@ class KeyValueMachine:
         is_decided: bool = False,
         removal_cause: int = DELETE,
     ) -> Steps:
-        """Carry out all operations or none, in steps, writing with `version`.
+        """Apply all operations or none, in steps, writing with `version`.
 
         Returns the results before the first failure, and the result of the failed operation or None. A successful
         trial is rolled back too, but reserves its version. A transaction that `is_decided` writes with that
@@ -519,7 +519,7 @@ class KeyValueMachine:
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state, as pieces that are made as they are pulled."""
+        """Return a consistent snapshot of the state, as pieces that are built on demand."""
         tracked = () if self.tracked is None else freeze_tracked(self.tracked, self.now_ms)
         return chain([self._encode_head(len(self))], tracked, map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES)))
 
@@ -529,12 +529,12 @@ class KeyValueMachine:
         return _ENCODER.encode(_Head(KEYS_AND_VALUES, format_version, self._revision, keys))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by the one that `freeze` wrote."""
+        """Replace the state with the one that `freeze` wrote."""
         for _ in self.restore_in_steps(pieces):
             pass
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         head = _HEAD_DECODER.decode(next(stream, b""))
         if head.kind != self.kind:

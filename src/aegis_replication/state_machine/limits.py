@@ -31,7 +31,7 @@ def incremented(text: bytes, by: int) -> int | None:
 
 
 class KeyValueLimits(msgspec.Struct, frozen=True):
-    """How large a key and a value may be. If nodes differ for a while, the leader's limits hold."""
+    """The maximum sizes of keys and values. If nodes differ, the leader's limits apply."""
 
     key_bytes: int = KEY_BYTES_HIGHEST
     value_bytes: int = 1024 * 1024

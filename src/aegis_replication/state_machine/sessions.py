@@ -1,4 +1,4 @@
-"""Clients' sessions in the replicated state, by which a command that comes twice is applied once (thesis §6.3).
+"""Replicated client sessions, which deduplicate retried commands (thesis §6.3).
 
 Which sessions exist, which results are remembered and what is refused follows from the log alone: from the commands of
 an entry, their order, and the entry's stamp. So all replicas decide the same.
@@ -67,7 +67,7 @@ A level of nesting in a value costs decoding as much of the stack as a function 
 """
 
 _SHALLOW_BYTES: Final = 512
-"""A command of up to so many bytes can't nest deeply enough for that to matter."""
+"""A command of up to this many bytes can't nest deeply enough for that to matter."""
 
 _SEQUENCE_HIGHEST: Final = 2**63 - 1
 _SESSIONS_PER_PIECE: Final = 256
@@ -102,7 +102,7 @@ def machine_of(piece: bytes) -> tuple[str, int]:
 
 
 def head_without_sessions(kind: str) -> bytes:
-    """Return the piece that stands before the state of a wrapped machine of this kind if there are no sessions."""
+    """Return the piece that precedes the state of a wrapped machine of this kind if there are no sessions."""
     return _ENCODER.encode(_Head(kind, FORMAT_VERSION, 0, 0))
 
 
@@ -115,16 +115,16 @@ _SESSION_DECODER: msgspec.msgpack.Decoder[tuple[int, int, list[_ResultLine]]] = 
 
 
 class _Session:
-    """What the replicas remember of one client."""
+    """The replicated state of one client session."""
 
     __slots__ = ("bytes", "floor", "results", "used", "weights")
 
     def __init__(self, used: int) -> None:
-        # The lowest sequence whose answer the client still waits for. Only rises.
+        # The lowest sequence whose answer the client still waits for. Monotonic.
         self.floor = 0
         # The results of its commands, by sequence. Invariant: floor <= sequence < floor + WINDOW, or it was closed.
         self.results: dict[int, Any] = {}
-        # The stamp of the last entry that used this session. Only rises.
+        # The stamp of the last entry that used this session. Monotonic.
         self.used = used
         # The encoded bytes of each result that counts (see _LIGHT_BYTES), and their sum. They follow from `results`, so
         # snapshots leave them out.
@@ -142,7 +142,7 @@ class _Session:
         return weight
 
     def lighten(self, floor: int) -> int:
-        """Count the results below `floor` no longer, and return how many bytes they had."""
+        """Stop counting the results below `floor`, and return their size."""
         weights = self.weights
         freed = sum([weights.pop(sequence) for sequence in [known for known in weights if known < floor]])
         self.bytes -= freed
@@ -154,20 +154,20 @@ class _Session:
 
 
 class SessionMachine:
-    """The Machine of a group. It decodes entries, recognises commands that come again, and leaves the rest to `inner`.
+    """The Machine of a group. It decodes entries, deduplicates retries, and passes commands to `inner`.
 
     A command is an array [session, sequence, floor, body].
 
     - With an empty session, it is applied each time it comes.
     - Sequence 0 with body nil opens the session. The result is WINDOW.
-    - Every other sequence is carried out once, in whatever order they arrive. Its result is kept until the client says
+    - Every other sequence is applied once, in whatever order they arrive. Its result is kept until the client says
       by a higher `floor` that it has it.
     - A sequence below the floor, or WINDOW or more above it, is REFUSED. So is a further command of a session that
       holds too many bytes of results.
     - If the session is not known, the answer is SESSION_EXPIRED.
 
     Commands that are refused leave no trace. All arguments except `inner` are there for tests, and must be equal on all
-    replicas of a group for ever.
+    replicas of a group forever.
     """
 
     __slots__ = (
@@ -255,7 +255,7 @@ class SessionMachine:
     # --- commands ---
 
     def apply(self, entry: Entry) -> Sequence[Any]:
-        """Carry out all commands of an entry at once, and return a result for each."""
+        """Apply all commands of an entry at once, and return a result for each."""
         results: Sequence[Any] = finish(self.apply_in_steps(entry))
         return results
 
@@ -347,10 +347,10 @@ class SessionMachine:
         return WINDOW
 
     def close_sequence(self, name: SessionId, sequence: int, result: Any) -> None:
-        """Let no command be carried out under `sequence` from now on: unless one was, it is answered with `result`.
+        """Close `sequence`: unless a command already ran under it, later commands with it get `result`.
 
         A sequence above the window is closed, too, since the window will reach it. One below the floor, or of a
-        forgotten session, is refused for ever anyway.
+        forgotten session, is refused forever anyway.
         """
         session = self._sessions.get(name)
         if session is not None and sequence >= session.floor and sequence not in session.results:
@@ -358,7 +358,7 @@ class SessionMachine:
             self.result_bytes += session.weigh(sequence)
 
     def _forget_idle(self, stamp: int) -> Steps:
-        """Forget the sessions that were not used for too long before `stamp`."""
+        """Evict the sessions that have been idle for too long at `stamp`."""
         oldest_kept, forgotten = stamp - self._idle, 0
         while self._sessions:
             session = next(iter(self._sessions.values()))
@@ -371,12 +371,12 @@ class SessionMachine:
                 forgotten = 0
 
     def _forget_oldest(self) -> None:
-        """Forget the session that was used least recently."""
+        """Evict the least recently used session."""
         _, session = self._sessions.popitem(last=False)
         self.result_bytes -= session.bytes
 
     def _forget_heavy(self) -> None:
-        """Forget the least recently used sessions until the others hold no more than they may; always keep the last."""
+        """Evict the least recently used sessions until all results fit the limit. The newest session stays."""
         while self.result_bytes > self._all_bytes_max and len(self._sessions) > 1:
             self._forget_oldest()
 
@@ -387,7 +387,7 @@ class SessionMachine:
         return self.inner.query(query)
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state, as pieces that are made as they are pulled.
+        """Return a consistent snapshot of the state, as pieces that are built on demand.
 
         The sessions come before the state of the wrapped machine.
         """
@@ -418,12 +418,12 @@ class SessionMachine:
         return chain(map(_ENCODER.encode, table), comparable_pieces(self.inner))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by the one that `freeze` wrote."""
+        """Replace the state with the one that `freeze` wrote."""
         for _ in self.restore_in_steps(pieces):
             pass
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         return self._restore_in_steps(pieces, lambda stream, sessions: restore_in_steps(self.inner, stream))
 
     def _restore_in_steps(
@@ -431,7 +431,7 @@ class SessionMachine:
         pieces: Iterable[bytes],
         restore_inner: Callable[[Iterator[bytes], OrderedDict[SessionId, _Session]], Iterator[None]],
     ) -> Iterator[None]:
-        """Restore the sessions, let `restore_inner` restore the wrapped machine, then put both in force together."""
+        """Restore the sessions and, through `restore_inner`, the wrapped machine. Both take effect together."""
         stream = iter(pieces)
         try:
             head = _HEAD_DECODER.decode(next(stream, b""))
@@ -499,7 +499,7 @@ def read_session(packed: bytes) -> _Session:
 
 
 def _session_of(floor: int, used: int, lines: list[_ResultLine]) -> _Session:
-    """Make a session of its line in a snapshot."""
+    """Build a session from its row in a snapshot."""
     session = _Session(used)
     session.floor = floor
     for number, *result in lines:

@@ -10,7 +10,7 @@ class SortedKeys(SortedList):  # type: ignore[misc]
     """A SortedList of keys.
 
     SortedList keeps its values in the blocks `_lists`, and the last value of each block in `_maxes`. It makes `_index`,
-    which finds positions, anew when that is empty.
+    which finds positions, again when that is empty.
     """
 
     def take(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
@@ -44,7 +44,7 @@ class SortedKeys(SortedList):  # type: ignore[misc]
         self._forget_index(len(keys))
 
     def _forget_index(self, added: int) -> None:
-        """Count `added` keys more, and have the index made anew at its next use."""
+        """Add `added` to the length, and invalidate the positional index."""
         self._len += added
         index: Any = self._index
         index.clear()

@@ -1,4 +1,4 @@
-"""Reads of one replica: each waits until Raft says which entry its answer must hold, and until that is applied."""
+"""The pending reads of one replica. Each waits for its read index from Raft, and then until that entry is applied."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -20,16 +20,16 @@ from aegis_replication.errors import InvalidArgument, NotLeader, ProtocolError
 from aegis_replication.state_machine.base import Machine
 
 Query: TypeAlias = tuple[Caller, bytes]
-"""Who asks, and the query as the machine reads it."""
+"""The caller and its encoded query."""
 
 Ticket: TypeAlias = int
-"""The number under which Raft confirms reads. All reads of one turn that take the same way share one."""
+"""The number under which Raft confirms reads. All reads of one kind in a turn share it."""
 
 _TURN_BYTES: Final = 512 * 1024
-"""How many bytes of replies one turn makes, so that heartbeats don't wait for many large lists."""
+"""The budget of reply bytes for one turn, so that large scans don't delay heartbeats."""
 
 _REPLY_BYTES: Final = 64
-"""What each reply counts for beside its own bytes."""
+"""The fixed charge against the turn's budget for each reply."""
 
 _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
@@ -70,7 +70,7 @@ class Reads:
         # Reads of this turn, which Raft doesn't know yet: those for the leader alone, and those for any replica.
         self._leader_only: list[Query] = []
         self._any_replica: list[Query] = []
-        # As before, for any replica, each with the greatest age in ms that its answer may have.
+        # Reads of this turn with bounded staleness, each with its maximum age in ms.
         self._bounded: list[tuple[int, Query]] = []
         # Reads whose lease ran out before their replies left, so that a majority must confirm them.
         self._by_round: list[Query] = []
@@ -79,9 +79,9 @@ class Reads:
         self._asked_leader: dict[Ticket, list[Query]] = {}
         # Confirmed reads, each group with the index of the entry that must be applied before they are answered.
         self.ready: deque[tuple[LogIndex, list[Query]]] = deque()
-        # The same for reads by lease. Their replies are good only until the time in the middle.
+        # The same for lease reads. The middle element is the time at which the read lease ends.
         self.leased: deque[tuple[LogIndex, float, list[Query]]] = deque()
-        # How many reads there are in all of these, and the bytes of their queries.
+        # The number of reads in all these queues, and the total size of their queries.
         self._count = self._bytes = 0
         # Whether there are reads that Raft doesn't know yet.
         self.is_waiting = False
@@ -141,13 +141,13 @@ class Reads:
         self._bytes += len(waiter.body)
 
     def _forget(self, queries: Sequence[Query]) -> list[Caller]:
-        """Count `queries` no longer, and return who asked them."""
+        """Stop counting `queries`, and return their callers."""
         self._count -= len(queries)
         self._bytes -= sum(len(query) for _, query in queries)
         return [caller for caller, _ in queries]
 
     def ask_raft(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
-        """Have Raft confirm this turn's reads, and answer those at once for which the state is young enough.
+        """Ask Raft to confirm this turn's reads, and answer those for which the state is fresh enough.
 
         Returns the callers that this replica can't serve, as it doesn't lead or knows no leader.
         """
@@ -230,7 +230,7 @@ class Reads:
     def _serve_until(
         self, index: LogIndex, until_ms: float, queries: list[Query], effects: Effects, left_bytes: int = _TURN_BYTES
     ) -> int:
-        """Answer reads whose replies are good only until `until_ms`; returns what is left of `left_bytes`."""
+        """Answer reads whose replies are valid until `until_ms`. Return the remainder of `left_bytes`."""
         replies: list[Reply] = []
         served, left_bytes = self._serve(queries, replies, left_bytes, until_ms)
         effects.leased.append(LeasedReplies(self._raft.group, until_ms, queries[:served], replies))
@@ -274,14 +274,14 @@ class Reads:
     # --- reads that this replica can't answer ---
 
     def drop_beyond(self, last_index: LogIndex) -> list[Caller]:
-        """Forget the reads that wait for a later entry than `last_index`, and return who asked them."""
+        """Remove the reads that wait for an entry after `last_index`, and return their callers."""
         late = [queries for index, queries in self.ready if index > last_index]
         if late:
             self.ready = deque(each for each in self.ready if each[0] <= last_index)
         return [caller for queries in late for caller in self._forget(queries)]
 
     def drop_all(self) -> list[Caller]:
-        """Forget all reads, and return who asked them."""
+        """Remove all reads, parked polls included, and return their callers."""
         lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded]]
         lists += [*self._confirming.values(), *self._asked_leader.values()]
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
@@ -291,7 +291,7 @@ class Reads:
         return [caller for queries in lists for caller in self._forget(queries)] + parked
 
     def give_up(self) -> list[Caller]:
-        """Forget the reads that wait for this replica as leader, since it no longer leads; returns who asked them."""
+        """After a loss of leadership, remove the reads that need the leader, and return their callers."""
         queries = [*self._leader_only]
         for each in self._confirming.values():
             queries += each

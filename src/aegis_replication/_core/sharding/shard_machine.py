@@ -30,10 +30,10 @@ WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was
 _FORMAT_WITH_GENERATION: Final = 3
 _FORMAT_WITH_INHERITANCE: Final = 4
 _PIECE_BYTES: Final = 128 * 1024
-"""The size of the pieces that are split off. It decides states: never change it."""
+"""The size of the pieces that are split off. Replicated state depends on it: never change it."""
 
 _RUNS: Final = 1_024
-"""A large state is weighed in at least so many runs of keys."""
+"""A large state is measured in at least this many runs of keys."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
@@ -72,7 +72,7 @@ class Release(Message, frozen=True, tag=14):
 
 
 class Outdated(Message, frozen=True, tag=15):
-    """Stands in the log for a command of an earlier generation, so that its session answers if it was carried out."""
+    """Replaces a command of an earlier generation in the log, so that its session can return an earlier result."""
 
     result = None
 
@@ -149,7 +149,7 @@ class ShardState(Participant):
     # --- commands ---
 
     def _split(self, command: Split) -> Steps:
-        """Take the keys from a token on out of the map. Both shards count their versions on from the present one."""
+        """Remove the keys from a token on. Both shards continue from the current revision."""
         if self.intents.prepared:
             return False
         revision, count = self._revision, len(self)
@@ -214,7 +214,7 @@ class ShardState(Participant):
         return chain(self.split_off.freeze() if self.split_off else [_head(self.generation, 0)], super().freeze())
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         first = next(stream, b"")
         kind, format_version, generation, count = _HEAD.decode(first)

@@ -6,7 +6,7 @@ of this: `db.transaction()` commits them, also across shards.
 The program carries the messages, and keeps two rules that make the outcome survive a crash:
 
 - A participant stores `pending` and `committed` before it sends an answer, together with what the commit did, and is
-  made anew with them.
+  made again with them.
 - The coordinator stores that it commits before it sends the first CommitRequest. A transaction of which it has stored
   nothing is aborted, so aborts need not be stored.
 """
@@ -34,7 +34,7 @@ class TransactionState(StrEnum):
 
     @property
     def is_final(self) -> bool:
-        """Whether nothing can change any more."""
+        """Whether the state is final."""
         return self in (TransactionState.COMMITTED, TransactionState.ABORTED)
 
 
@@ -85,7 +85,7 @@ class StatusQuery(_Message, frozen=True):
 
 
 class StatusResponse(_Message, frozen=True):
-    """Says how far the transaction is, as an answer to a StatusQuery."""
+    """Reports the state of the transaction in reply to a StatusQuery."""
 
     state: TransactionState
 
@@ -105,7 +105,7 @@ TwoPhaseMessage: TypeAlias = (
 class TwoPhaseCommit:
     """The coordinator's side of one transaction: takes votes and acknowledgements, says whom to send what.
 
-    `transaction` is a name of its own for each, such as `str(uuid4())`: a participant carries out a name only once.
+    `transaction` is a name of its own for each, such as `str(uuid4())`: a participant applies a name only once.
     `parts` names the participants and the keys that each is to write. `messages()` is what to send now, and again as
     often as the program likes: every message may come late, twice or never.
     """
@@ -146,7 +146,7 @@ class TwoPhaseCommit:
         return {}
 
     def take(self, message: TwoPhaseMessage) -> None:
-        """Take a vote or an acknowledgement. One that is late, doubled or from a stranger changes nothing."""
+        """Record a vote or an acknowledgement. Late, duplicate and unknown ones are ignored."""
         if message.transaction != self.transaction or getattr(message, "participant", "") not in self._parts:
             return
         if isinstance(message, PrepareResponse) and self.state is TransactionState.PREPARING:
@@ -183,7 +183,7 @@ class TwoPhaseCommit:
 
 
 class ParticipantHandler:
-    """A participant's side: votes, holds the keys that a prepared transaction writes, and carries out what was decided.
+    """A participant's side: votes, holds the keys that a prepared transaction writes, and applies what was decided.
 
     `validate` may refuse a transaction by returning why; `commit` and `abort` are called once for each transaction that
     was prepared here. `pending` and `committed` are what to store, and to give back after a crash.
@@ -205,7 +205,7 @@ class ParticipantHandler:
         self._validate, self._commit, self._abort = validate, commit, abort
         # The keys of each transaction that was promised and is not decided. Invariant: no key stands twice.
         self.pending = {each: tuple(several(f"the keys of {each}", keys)) for each, keys in pending.items()}
-        # Transactions carried out here: late copies of their messages do nothing. Remove those that are long past.
+        # Transactions applied here: late copies of their messages do nothing. Remove those that are long past.
         self.committed = set(committed)
 
     @property
@@ -242,7 +242,7 @@ class ParticipantHandler:
         return AbortAck(request.transaction, self.name)
 
     def questions(self) -> list[StatusQuery]:
-        """Return what to ask a silent coordinator: one question for each undecided transaction."""
+        """Return a StatusQuery for each undecided transaction, to send to an unresponsive coordinator."""
         return [StatusQuery(transaction, self.name) for transaction in self.pending]
 
     def handle_status(self, response: StatusResponse) -> CommitAck | AbortAck | None:

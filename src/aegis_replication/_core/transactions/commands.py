@@ -16,7 +16,7 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 
 PATIENCE_MS: Final = 1_000
 PATIENCE_MS_MAX: Final = 16_000
-"""How long a transaction may keep others waiting before it is settled: at its first attempt, and at most."""
+"""How long a transaction may block others before it is resolved: at its first attempt, and at most."""
 
 ITEMS_MAX: Final = 1_000
 """The most items of one Decide, Resolve or Forget, and the most rows of each kind that Unsettled returns."""
@@ -25,7 +25,7 @@ _ID: Final = struct.Struct(f">I{SESSION_BYTES}sQ")
 _FEW: Final = msgspec.Meta(max_length=ITEMS_MAX)
 
 TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, max_length=_ID.size)]
-"""Names a transaction by its Commit: the shard that decides it (its anchor), a session there, and a sequence."""
+"""Identifies a transaction by its Commit: the primary shard, which decides it, a session there, and a sequence."""
 
 
 class Vote(_Result, frozen=True):
@@ -47,7 +47,7 @@ class UnsettledPart(_Result, frozen=True):
 
 
 class Prepare(Message, frozen=True, tag=8):
-    """Lock the keys of `part` if it could be carried out now, and write nothing yet. Result: Vote.
+    """Lock the keys of `part` if it could be applied now, and write nothing yet. Result: Vote.
 
     If it meets a lock, it is refused like a plain write if it `may_wait`; otherwise the vote is "locked".
     """
@@ -74,7 +74,7 @@ class Prepare(Message, frozen=True, tag=8):
 
 
 class Commit(Message, frozen=True, tag=9):
-    """Carry out the anchor's `part`, and record that the prepared shards `others` must be told. Result: Vote."""
+    """Apply the primary shard's `part`, and record that the shards `others` need the outcome. Result: Vote."""
 
     transaction: TransactionId
     part: Batch
@@ -112,7 +112,7 @@ class Resolve(Message, frozen=True, tag=10):
 
 
 class Forget(Message, frozen=True, tag=11):
-    """Note at the anchor that a shard has resolved a transaction. A record goes with its last shard. Result: None."""
+    """Remove shards that have resolved a transaction from its commit record. Result: None."""
 
     items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
 
@@ -127,7 +127,7 @@ class Forget(Message, frozen=True, tag=11):
 
 
 class Decide(Message, frozen=True, tag=12):
-    """Close the sequences of transactions at their anchor, each for a shard that waits: no Commit succeeds afterwards.
+    """Close the sequences of transactions at their primary shard, so that no Commit succeeds afterwards.
 
     Result: for each, whether its commit is on record. For a shard that still holds its locks, that is its outcome.
     """
@@ -145,7 +145,7 @@ class Decide(Message, frozen=True, tag=12):
 
 
 Resolution: TypeAlias = Resolve | Forget | Decide
-"""The commands that need no session: they may come late, and any number of times."""
+"""The idempotent commands, which need no session."""
 
 
 class Unsettled(Message, frozen=True, tag=39):
@@ -164,16 +164,16 @@ class Unsettled(Message, frozen=True, tag=39):
 
 
 IGNORING_LOCKS: Final = b"\x92\x28"
-"""Put before an encoded query, it makes the query [40, query]: locked keys show their last resolved values."""
+"""The prefix that turns an encoded query into [40, query], which reads the last resolved values of locked keys."""
 
 
 def transaction_id(anchor: GroupId, session: SessionId, sequence: int) -> TransactionId:
-    """Return the id of the transaction whose Commit has this place."""
+    """Return the id of the transaction whose Commit has this shard, session and sequence."""
     return _ID.pack(anchor, session, sequence)
 
 
 def place_of(transaction: TransactionId) -> tuple[GroupId, SessionId, int]:
-    """Return the anchor of a transaction, and the session and sequence of its Commit."""
+    """Return the primary shard of a transaction, and the session and sequence of its Commit."""
     return _ID.unpack(transaction)
 
 

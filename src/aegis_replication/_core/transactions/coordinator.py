@@ -1,6 +1,6 @@
 """The coordinator of one batch over several shards, as the client and the simulator both drive it.
 
-All shards but the highest prepare. The highest, the anchor, validates, writes and decides in one Commit. A command
+All shards but the highest prepare. The highest, the primary, validates, writes and decides in one Commit. A command
 waits for a lock only while its transaction holds none in a higher shard, so no transactions wait in a circle.
 """
 
@@ -21,7 +21,7 @@ from aegis_replication.state_machine.commands import Batch, BatchResult, Conditi
 
 
 class Part(NamedTuple):
-    """What one shard does of a batch."""
+    """One shard's part of a batch."""
 
     batch: Batch
     positions: list[int]  # of its conditions and operations in the whole batch, where conditions count first
@@ -62,7 +62,7 @@ class Coordinator:
         self._votes: dict[GroupId, Vote] = {}
 
     def begin(self, session: SessionId, sequence: int) -> None:
-        """Begin an attempt. Its Commit must be sent under this unused sequence of an open session at the anchor."""
+        """Begin an attempt. Its Commit must be sent under this unused sequence of an open session at the primary."""
         self.transaction = transaction_id(self.anchor, session, sequence)
         self._asked, self._votes = [], {}
 
@@ -82,7 +82,7 @@ class Coordinator:
         }
 
     def on_vote(self, shard: GroupId, vote: Vote) -> None:
-        """Note a shard's answer, and what the next attempt must do better."""
+        """Record a shard's vote, and adjust the strategy for the next attempt."""
         self._votes[shard] = vote
         if vote.verdict == "locked":
             self._is_in_order = True
@@ -91,12 +91,12 @@ class Coordinator:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the Commit was sent and has no vote. Only the anchor can tell the outcome then."""
+        """Whether the Commit was sent and has no vote. Only the primary shard can tell the outcome then."""
         return self.anchor in self._asked and self.anchor not in self._votes
 
     @property
     def is_committed(self) -> bool:
-        """Whether the anchor has answered that the transaction is committed."""
+        """Whether the primary shard has answered that the transaction is committed."""
         return self.anchor in self._votes and self._votes[self.anchor].verdict == "committed"
 
     def end(self) -> list[Step]:

@@ -1,4 +1,4 @@
-"""What a shard holds of unsettled transactions: the prepared ones with their locks, and the records of commits."""
+"""A shard's unresolved transactions: the prepared ones with their locks, and the commit records."""
 
 from collections.abc import Iterable
 
@@ -19,14 +19,14 @@ class Intent(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An anchor's record of a commit."""
+    """The primary shard's record of a commit."""
 
     untold: tuple[GroupId, ...]  # the shards that may still hold its locks
     since_ms: int
 
 
 class Intents:
-    """The unsettled transactions of one shard, the oldest first. Keys that are only read are locked in shared mode."""
+    """The unresolved transactions of one shard, the oldest first. Keys that are only read are locked in shared mode."""
 
     __slots__ = ("_ranges", "_readers", "_writers", "locks", "prepared", "records", "releases")
 
@@ -38,7 +38,7 @@ class Intents:
         self._ranges: dict[TransactionId, LockSet] = {}
         self._writers: dict[bytes, TransactionId] = {}
         self._readers: dict[bytes, set[TransactionId]] = {}
-        # Rises whenever locks are released, for those who wait. No part of the replicated state.
+        # Counts releases, so that waiters know when to retry. Not replicated.
         self.releases = 0
 
     def hold(self, intent: Intent, locks: LockSet) -> None:
@@ -84,7 +84,7 @@ class Intents:
         return min(found) if found else None
 
     def replace(self, intents: Iterable[Intent], records: dict[TransactionId, Record]) -> None:
-        """Replace everything by what a snapshot holds."""
+        """Replace all intents and records with those of a snapshot."""
         for transaction in list(self.prepared):
             self.release(transaction)
         for intent in intents:

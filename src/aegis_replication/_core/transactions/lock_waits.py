@@ -1,4 +1,4 @@
-"""Requests that have met a transaction's lock wait in the replica, in the order in which they met it.
+"""The queue of requests that wait in a replica for the locks of transactions.
 
 Nothing here is needed for safety: the machine refuses whatever meets a lock, and a client sends that again.
 """
@@ -26,7 +26,7 @@ WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
 """How many requests, and bytes of them, may wait in one replica. Further ones are refused, and their clients pause."""
 
 STUCK_MS: Final = 2_000.0
-"""Nobody waits for a lock of this age. Requests are refused at once, so that their errors can name the lock."""
+"""Requests don't wait for a lock of this age. They are refused at once, with an error that names the lock."""
 
 PREPARE_WAIT_MS: Final = 500.0
 """A Prepare that has waited for so long goes back to its client instead of into the log. Otherwise each Prepare that a
@@ -49,16 +49,16 @@ class Waiter(msgspec.Struct, gc=False):
     locks: LockSet
     is_read: bool = False
     is_prepare: bool = False
-    lease_ms: float = inf  # of a read: until when its reply is good
-    holder: TransactionId | None = None  # of the lock that was in its way when last looked at
+    lease_ms: float = inf  # for a read: when its read lease ends
+    holder: TransactionId | None = None  # the transaction that blocked the request at the last check
     since_ms: float = inf  # when `note_ages` first saw it
 
 
 class LockWaits:
-    """The requests that wait for locks in one replica of a shard, and the ages of its unsettled transactions.
+    """The requests that wait for locks in one replica of a shard, and the ages of its unresolved transactions.
 
     A Prepare queues behind the waiters that it conflicts with. Otherwise a stream of transactions could keep a key
-    locked for ever, or some key of a range.
+    locked forever, or some key of a range.
     """
 
     __slots__ = (
@@ -82,7 +82,7 @@ class LockWaits:
         self._size_bytes = 0
         # `intents.releases` when the waiters were last looked at; None: they must be looked at in any case.
         self._releases: int | None = None
-        # When `note_ages` first saw each transaction. Followers note it, too: a new leader doesn't wait anew.
+        # When `note_ages` first saw each transaction. Followers note it, too: a new leader doesn't wait again.
         self._since_ms: dict[TransactionId, float] = {}
         self._now_ms = 0.0
         self._stuck: set[TransactionId] = set()
@@ -93,7 +93,7 @@ class LockWaits:
     # --- ages ---
 
     def note_ages(self, now_ms: float) -> None:
-        """Note which transactions are unsettled now, and which of their locks are stuck."""
+        """Note which transactions are unresolved now, and which of their locks are stuck."""
         intents, known, self._now_ms = self.intents, self._since_ms, now_ms
         self._since_ms = {each: known.get(each, now_ms) for each in (*intents.prepared, *intents.records)}
         self._stuck = {each for each in intents.prepared if self.age_ms(each) >= STUCK_MS}
@@ -103,7 +103,7 @@ class LockWaits:
             self._releases = None
 
     def age_ms(self, transaction: TransactionId) -> float:
-        """Return for how long this replica had seen a transaction unsettled at the last `note_ages`."""
+        """Return for how long this replica had seen a transaction unresolved at the last `note_ages`."""
         return self._now_ms - self._since_ms.get(transaction, self._now_ms)
 
     def oldest_lock(self) -> tuple[TransactionId | None, float]:
@@ -111,7 +111,7 @@ class LockWaits:
         oldest = next(iter(self.intents.prepared), None)
         return oldest, 0.0 if oldest is None else self.age_ms(oldest)
 
-    # --- beginning to wait ---
+    # --- queueing ---
 
     def answer(self, entry: Entry, callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
         """Reply to the callers of an applied entry, except those whose commands have met a lock and can wait."""
@@ -128,7 +128,7 @@ class LockWaits:
             reply_results((caller,), (result,), replies)
 
     def keep_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:
-        """Let a confirmed read wait that has met a lock; returns False if it must be refused instead."""
+        """Queue a confirmed read that is blocked by a lock. Return False if it must be refused instead."""
         return self._add(Waiter(caller, query, locks_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
 
     def hold_back(self, caller: Caller, command: bytes, replies: list[Reply]) -> bool:
@@ -163,7 +163,7 @@ class LockWaits:
         self._wanted.add(waiter.locks)
         self._size_bytes += len(waiter.body)
 
-    # --- going on ---
+    # --- resuming ---
 
     def take_ready(self, replies: list[Reply]) -> list[Waiter]:
         """Remove and return the waiters that are to be tried again: their keys are free, or their lock is stuck."""

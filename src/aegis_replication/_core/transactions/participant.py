@@ -37,7 +37,7 @@ from aegis_replication.state_machine.message import Footprint, Message
 from aegis_replication.state_machine.store import OrderedStore
 
 UNSETTLED_MAX: Final = 20_000
-"""How many prepared transactions a shard holds, and how many records. It decides states: never change it."""
+"""The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
 
 _FORMAT_WITH_INTENTS: Final = 2
 _LOCKED: Final = "locked by transaction "
@@ -89,11 +89,11 @@ class Participant(KeyValueMachine):
     # --- plain commands and queries ---
 
     def _choose_handlers(self) -> None:
-        """Let plain writes look for locks only while there are any. The table is changed in place, within an entry."""
+        """Make plain writes check locks only while any exist. The table changes in place, within an entry."""
         self._handlers.update(self._obeying if self.intents.prepared else self._writes)
 
     def _write_unless_locked(self, command: Message) -> Any:
-        """Carry out a plain write, or refuse it."""
+        """Apply a plain write, or refuse it."""
         footprint = command.footprint()
         if self.intents.may_block(footprint) and (refusal := self._refusal(LockSet(footprint))):
             return refusal
@@ -110,7 +110,7 @@ class Participant(KeyValueMachine):
         return self._answer(asked)
 
     def _refusal(self, wanted: LockSet) -> Failure | None:
-        """Return the answer to a request that meets a lock; None if all that it wants is free."""
+        """Return the refusal of a request that conflicts with a lock, or None if there is no conflict."""
         holder = self.intents.holder(wanted)
         if holder is None:
             return None
@@ -119,7 +119,7 @@ class Participant(KeyValueMachine):
     # --- two-phase commit ---
 
     def _prepare(self, command: Prepare) -> Steps:
-        """Try a part out, take it back, and lock its keys. Under these locks it will have the same results again."""
+        """Apply a part, roll it back, and lock its keys. The locks guarantee the same results at the commit."""
         if command.transaction in self.intents.prepared:
             return Failure(INVALID, f"transaction {format_id(command.transaction)} is prepared here already")
         if len(self.intents.prepared) >= UNSETTLED_MAX:
@@ -141,7 +141,7 @@ class Participant(KeyValueMachine):
         return Vote("prepared", result.results)
 
     def _commit(self, command: Commit) -> Steps:
-        """Carry out the anchor's part, which commits the whole transaction, and record that."""
+        """Apply the primary shard's part, which commits the whole transaction, and record that."""
         if len(self.intents.records) >= UNSETTLED_MAX:
             return _CROWDED
         if self.intents.prepared and (refusal := self._refusal(locks_of(command))):
@@ -178,7 +178,7 @@ class Participant(KeyValueMachine):
         return sorted(key for key in keys if 0 < expiry_of(self.store.get(key))[1] <= self.now_ms)
 
     def _forget(self, command: Forget) -> None:
-        """Strike shards from the records of commits, and drop the records that name none any more."""
+        """Remove shards from commit records, and delete the records that become empty."""
         records = self.intents.records
         for transaction, told in command.items:
             if (record := records.get(transaction)) is None:
@@ -189,7 +189,7 @@ class Participant(KeyValueMachine):
                 del records[transaction]
 
     def _decide(self, command: Decide) -> list[bool]:
-        """Keep transactions from committing from now on, and return for each whether its commit is on record."""
+        """Prevent transactions from committing, and return for each whether it has a commit record."""
         for transaction, _ in command.items:
             _, session, sequence = place_of(transaction)
             self._close(session, sequence, Vote("abandoned"))
@@ -211,7 +211,7 @@ class Participant(KeyValueMachine):
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent copy of the state. Unsettled transactions, if there are any, come before the keys."""
+        """Return a consistent copy of the state. Unresolved transactions, if there are any, come before the keys."""
         intents, records = list(self.intents.prepared.values()), list(self.intents.records.items())
         if not intents and not records:
             return super().freeze()
@@ -220,7 +220,7 @@ class Participant(KeyValueMachine):
         return chain(map(_encode, [head, *intents, *parts]), super().freeze())
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
-        """Replace the state by the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         first = next(stream, b"")
         kind, format_version, intent_count, part_count = _HEAD.decode(first)
@@ -246,7 +246,7 @@ def is_locked(result: Any) -> bool:
 
 
 def intents_of(machine: Machine) -> Intents | None:
-    """Return the unsettled transactions of a shard's machine, however it is wrapped; None for another machine."""
+    """Return the unresolved transactions of a shard's machine, however it is wrapped; None for another machine."""
     inner = key_value_of(machine)
     return inner.intents if isinstance(inner, Participant) else None
 

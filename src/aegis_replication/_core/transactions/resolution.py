@@ -1,6 +1,6 @@
-"""Settling: how the outcome of a transaction reaches the shards that have prepared it.
+"""Resolution: how the outcome of a transaction reaches the shards that have prepared it.
 
-Decide at the anchor is followed by Resolve at a shard, and that by Forget at the anchor. Each command states a fact
+The order is Decide at the primary shard, Resolve at a shard, Forget at the primary. Each command states a fact
 that stays true, so anybody may begin the chain, repeat it or drop it, and nobody has to remember it.
 """
 
@@ -20,7 +20,7 @@ from aegis_replication._core.transactions.commands import (
 
 
 class Step(NamedTuple):
-    """One item of a settling command, and the shard that it goes to."""
+    """One item of a resolution command, and the shard that it goes to."""
 
     shard: GroupId
     kind: type[Resolution]
@@ -28,7 +28,7 @@ class Step(NamedTuple):
 
 
 def ask_primary(transaction: TransactionId, shard: GroupId) -> Step:
-    """Return the first step in settling a transaction of unknown outcome that `shard` may have prepared."""
+    """Return the first step in resolving a transaction of unknown outcome that `shard` may have prepared."""
     return Step(primary_of(transaction), Decide, (transaction, shard))
 
 
@@ -38,7 +38,7 @@ def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> S
 
 
 def steps_after(shard: GroupId, command: Resolution, result: Any) -> list[Step]:
-    """Return the steps that follow once `shard` has carried out `command` with this result."""
+    """Return the steps that follow once `shard` has applied `command` with this result."""
     if isinstance(command, Decide):
         return [tell(*item, is_committed=found) for item, found in zip(command.items, result, strict=True)]
     if isinstance(command, Resolve):
@@ -47,7 +47,7 @@ def steps_after(shard: GroupId, command: Resolution, result: Any) -> list[Step]:
 
 
 def commands_for(steps: Iterable[Step]) -> list[tuple[GroupId, Resolution]]:
-    """Return as few commands as hold all `steps`, each with its shard."""
+    """Pack `steps` into as few commands as possible, and return each with its shard."""
     gathered: dict[tuple[GroupId, type[Resolution]], list[Any]] = {}
     for shard, kind, item in steps:
         gathered.setdefault((shard, kind), []).append(item)
