@@ -247,6 +247,26 @@ class NotEnoughNodes(NotEverywhere):
         self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {remedy}",)
 
 
+class CommitIncomplete(NotEverywhere):
+    """A transaction is committed, but the enlisted `resources` have not confirmed it. Recovery completes the commit."""
+
+    def __init__(self, resources: tuple[str, ...]) -> None:
+        super().__init__("the transaction", (), "a resource has not confirmed the commit")
+        self.args = (
+            f"the transaction is committed, but not confirmed by {', '.join(resources)}: don't run it again; call "
+            "recover_resources() to complete it",
+        )
+        self.resources = resources
+
+
+class PrepareRefused(AegisError):
+    """The enlisted `resource` voted against the commit, so the whole transaction was rolled back."""
+
+    def __init__(self, resource: str, why: str) -> None:
+        super().__init__(f"resource {resource} can't prepare ({why}); nothing was written: correct that, and try again")
+        self.resource = resource
+
+
 class DeadlineExceeded(AegisError, TimeoutError):
     """A read timed out, or a transaction timed out before its commit. This error is also a TimeoutError."""
 

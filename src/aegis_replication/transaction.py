@@ -1,4 +1,4 @@
-"""A transaction API with an explicit coordinator and per-shard operations.
+"""A transaction API with an explicit coordinator and per-shard operations, and the types for `tx.enlist`.
 
 `db.transaction()` and `db.transact()` are the more concise equivalents: see docs/transactions.md.
 """
@@ -9,6 +9,10 @@ import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.client import Client
+from aegis_replication._client.transactions.dbapi import DbApiResource
+from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX
+from aegis_replication._client.transactions.recovery import RecoveryReport
+from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.transactions.atomic_commit import (
     AbortAck,
@@ -24,22 +28,28 @@ from aegis_replication._core.transactions.atomic_commit import (
     TwoPhaseCommit,
     TwoPhaseMessage,
 )
-from aegis_replication.errors import Conflict, InvalidArgument, TransactionEnded
+from aegis_replication.errors import CommitIncomplete, Conflict, InvalidArgument, PrepareRefused, TransactionEnded
 from aegis_replication.state_machine.commands import KeyValue
 
 __all__ = [
+    "DECISIONS_PREFIX",
     "AbortAck",
     "AbortRequest",
     "CommitAck",
+    "CommitIncomplete",
     "CommitRequest",
     "CompareAndSwap",
     "Conflict",
+    "DbApiResource",
     "Delete",
     "DistributedTransaction",
     "ParticipantHandler",
+    "PrepareRefused",
     "PrepareRequest",
     "PrepareResponse",
     "Read",
+    "RecoveryReport",
+    "Resource",
     "StatusQuery",
     "StatusResponse",
     "Transaction",

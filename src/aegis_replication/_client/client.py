@@ -48,6 +48,9 @@ from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import Shards
+from aegis_replication._client.transactions.decisions import Keys
+from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
+from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol import wire
@@ -504,7 +507,7 @@ class Client(UsersClient, BackupClient):
         client's default timeout.
         """
         seconds = None if timeout is None else seconds_of(timeout)
-        return Transaction(self._get_named, self._write, timeout=seconds, random=self._random)
+        return Transaction(self._get_named, self._write, timeout=seconds, random=self._random, log_keys=self._log_keys)
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[Result]], *, timeout: float | None = None
@@ -529,6 +532,22 @@ class Client(UsersClient, BackupClient):
                     return await awaitable_result(work, tx)
             except Exception as error:
                 tx = await tx.next_attempt(error)
+
+    async def recover_resources(
+        self, resources: Iterable[Resource], *, grace: float = 1.0, timeout: float | None = None
+    ) -> RecoveryReport:
+        """Finish the transactions that any client left prepared in `resources`, and report what was done.
+
+        Call this at startup and periodically if you use `Transaction.enlist`. It is safe beside running transactions:
+        one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of resources
+        are reported, not raised. `timeout` applies to each step.
+        """
+        return await Recovery(self._log_keys(timeout), resources, grace).run()
+
+    def _log_keys(self, timeout: float | None = None) -> Keys:
+        """Return this client's access to the decision log of external resources."""
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return Keys(self._read, self._write, self._connector.identity, seconds)
 
     # --- custom state machines ---
 

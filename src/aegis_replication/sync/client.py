@@ -14,6 +14,8 @@ from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result,
 from aegis_replication._client.client import Found, NamesAndTypes
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions import transaction
+from aegis_replication._client.transactions.recovery import RecoveryReport
+from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -165,6 +167,15 @@ class Transaction:
         Raises NotAnInteger if the key holds anything else, or the sum doesn't fit 64 bits.
         """
         return self._thread.call(self._inner.increment(key, by))
+
+    def enlist(self, resource: Resource) -> Any:
+        """Commit `resource`, such as another database, atomically with this transaction.
+
+        Returns the result of the resource's `begin`: for a DbApiResource, the connection to use. Enlisting a resource
+        again returns the same result. After a crash, `Client.recover_resources` finishes the commit. The resource and
+        the keys have no common isolation; see docs/external-resources.md.
+        """
+        return self._thread.call(self._inner.enlist(resource))
 
     def commit(self) -> None:
         """Apply all writes atomically. Leaving the transaction's block calls this method.
@@ -529,6 +540,17 @@ class Client(UsersClient, BackupClient):
                     return blocking_result(work, tx)
             except Exception as error:
                 tx = tx.next_attempt(error)
+
+    def recover_resources(
+        self, resources: Iterable[Resource], *, grace: float = 1.0, timeout: float | None = None
+    ) -> RecoveryReport:
+        """Finish the transactions that any client left prepared in `resources`, and report what was done.
+
+        Call this at startup and periodically if you use `Transaction.enlist`. It is safe beside running transactions:
+        one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of resources
+        are reported, not raised. `timeout` applies to each step.
+        """
+        return self._thread.call(self._inner.recover_resources(resources, grace=grace, timeout=timeout))
 
     def machine(self, cls: type[StateMachine]) -> MachineProxy:
         """Return an object with the commands and queries of `cls`, the StateMachine class that the nodes replicate.

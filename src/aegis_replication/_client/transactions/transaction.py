@@ -1,7 +1,7 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from random import Random
 from types import TracebackType
@@ -10,6 +10,9 @@ from typing import Any, Final, Protocol, Self
 from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, value_bytes, whole
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.transactions.decisions import Keys
+from aegis_replication._client.transactions.enlistment import Enlistment
+from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -79,7 +82,9 @@ class Transaction:
 
     __slots__ = (
         "_deadline",
+        "_enlistment",
         "_get_many",
+        "_log_keys",
         "_random",
         "_read",
         "_seconds",
@@ -89,7 +94,16 @@ class Transaction:
         "_written",
     )
 
-    def __init__(self, get_many: GetMany, write: Write, *, timeout: float | None, random: Random) -> None:
+    def __init__(
+        self,
+        get_many: GetMany,
+        write: Write,
+        *,
+        timeout: float | None,
+        random: Random,
+        log_keys: Callable[[], Keys] | None = None,
+    ) -> None:
+        self._log_keys = log_keys
         self._get_many, self._write_batch = get_many, write
         self._random = random
         self._seconds = timeout  # for the whole transaction, from its first request on; None: each has the client's
@@ -104,6 +118,7 @@ class Transaction:
         self._read: dict[bytes, KeyValue | None] = {}
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
+        self._enlistment: Enlistment | None = None
 
     @property
     def state(self) -> TransactionState:
@@ -204,6 +219,19 @@ class Transaction:
 
     # --- commit and rollback ---
 
+    async def enlist(self, resource: Resource) -> Any:
+        """Commit `resource`, such as another database, atomically with this transaction.
+
+        Returns the result of the resource's `begin`: for a DbApiResource, the connection to use. Enlisting a resource
+        again returns the same result. After a crash, `Client.recover_resources` finishes the commit. The resource and
+        the keys have no common isolation; see docs/external-resources.md.
+        """
+        self._require_open()
+        if self._log_keys is None:
+            raise InvalidArgument("this transaction has no client: create it with db.transaction()")
+        self._enlistment = self._enlistment or Enlistment(self._log_keys(), self._time_left)
+        return await self._enlistment.add(resource)
+
     async def commit(self) -> None:
         """Apply all writes atomically. Leaving the transaction's block calls this method.
 
@@ -211,12 +239,12 @@ class Transaction:
         OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._require_open()
-        if not self._written and len(self._read) <= 1:  # a single read is of one moment by itself
+        if not self._written and not self._enlistment and len(self._read) <= 1:  # a single read needs no validation
             self._state = TransactionState.COMMITTED
             return
         self._state = TransactionState.COMMITTING
         try:
-            await self._submit()
+            await (self._enlistment.commit(self._submit) if self._enlistment else self._submit())
         except NotEverywhere:  # committed on a majority, although not applied by every voter
             self._state = TransactionState.COMMITTED
             raise
@@ -228,8 +256,8 @@ class Transaction:
             raise
         self._state = TransactionState.COMMITTED
 
-    async def _submit(self) -> None:
-        """Send the writes as one batch, conditional on the versions that were read."""
+    async def _submit(self, decision: Batch | None = None) -> None:
+        """Send the writes as one batch, conditional on the versions that were read. `decision` joins that batch."""
         if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
             raise DeadlineExceeded(
                 f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
@@ -241,6 +269,9 @@ class Transaction:
         conditions = [
             Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
         ]
+        if decision is not None:
+            operations += decision.operations
+            conditions += decision.conditions
         try:
             command = Batch(tuple(operations), tuple(conditions))
             result: BatchResult = await self._write_batch(command, None, self._time_left(), name=COMMIT)
@@ -254,6 +285,8 @@ class Transaction:
         """End the transaction without writing anything. Does nothing if it has ended already."""
         if self._state is TransactionState.PREPARING:
             self._state = TransactionState.ABORTED
+            if self._enlistment:
+                await self._enlistment.rollback()
 
     async def next_attempt(self, error: Exception) -> "Transaction":
         """If another client's write caused `error`, pause and return a new transaction with the same deadline.

@@ -1,0 +1,161 @@
+"""The decision log of transactions with external resources, kept in ordinary keys.
+
+A transaction writes its commit record together with its own keys, and recovery writes an abort record to the same key.
+Both require that key to be absent, so only one succeeds. docs/external-resources.md describes the keys.
+"""
+
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple, Self
+
+import xxhash
+
+from aegis_replication._client.rpc.identity import ClusterIdentity
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.transactions.resources import Xid
+from aegis_replication.errors import IncompatibleVersion, Unavailable
+from aegis_replication.state_machine.commands import (
+    Batch,
+    CompareAndSet,
+    Condition,
+    Delete,
+    Get,
+    Item,
+    KeyValue,
+    Page,
+    Put,
+    Range,
+    prefix_end,
+)
+
+DECISIONS_PREFIX: Final = "__aegis__/{xa}/"
+"""The prefix of the decision log's keys. The hash tag keeps them in one hash shard, which deletes ranges atomically."""
+
+ABORT_RECORDS_MAX: Final = 100
+"""Abort records are removed this many at a time, because each removal makes the running transactions conflict."""
+
+_ABORT: Final = b"abort"
+_COMMIT: Final = b"commit "  # followed by the names of the resources that have not confirmed the commit
+
+
+class Keys(NamedTuple):
+    """The parts of a client that the decision log uses. `seconds` is the timeout of each request."""
+
+    send_query: Callable[..., Awaitable[Any]]
+    send_command: Callable[..., Awaitable[Any]]
+    identity: ClusterIdentity
+    seconds: float
+
+    async def read(self, query: Get | Range) -> Any:
+        """Run a linearizable query, whatever the cluster's default consistency level is."""
+        return await self.send_query(query, READINGS[QUORUM], self.seconds)
+
+    async def write(self, command: Batch | CompareAndSet | Delete) -> Any:
+        """Execute a command, and return its result."""
+        return await self.send_command(command, QUORUM, self.seconds, name="a write to the decision log")
+
+
+class DecisionLog:
+    """One epoch of a cluster's decision log.
+
+    The epoch key sorts before all records. A range deletion or an import that reaches the records therefore changes the
+    epoch, and a lost commit record is not mistaken for an undecided transaction.
+    """
+
+    __slots__ = ("_cluster", "_epoch", "_fence", "_keys", "_records", "_same_epoch")
+
+    def __init__(self, keys: Keys, cluster: str, epoch: Item, fence: Item | None) -> None:
+        self._keys, self._cluster = keys, cluster
+        self._epoch = xxhash.xxh3_64_hexdigest(b"%d %b" % (epoch.version, epoch.value))[:12]
+        self._same_epoch = Condition(_key(cluster, "epoch"), expect_version=epoch.version)
+        self._fence = Condition(_key(cluster, "fence"), expect_version=0 if fence is None else fence.version)
+        self._records = _key(cluster, f"tx/{self._epoch}/")
+
+    @classmethod
+    async def open(cls, keys: Keys) -> Self:
+        """Return the current epoch of the log, which is created on first use."""
+        cluster = await cls._cluster_id(keys)
+        key = _key(cluster, "epoch")
+        while (epoch := await keys.read(Get(key))) is None:
+            await keys.write(CompareAndSet(key, os.urandom(8).hex().encode(), None, 0))
+        return cls(keys, cluster, epoch, await keys.read(Get(_key(cluster, "fence"))))
+
+    @staticmethod
+    async def _cluster_id(keys: Keys) -> str:
+        """Return the cluster id, which a restore changes. Raises IncompatibleVersion if the nodes report none."""
+        for _ in range(3):  # a new cluster may report its id just after its first reply
+            if keys.identity.cluster_id:
+                return f"{keys.identity.cluster_id:016x}"
+            await keys.read(Get(DECISIONS_PREFIX.encode()))
+        raise IncompatibleVersion("external resources need nodes that report their cluster id: upgrade the nodes")
+
+    def xid(self, transaction: str, resource: str) -> Xid:
+        """Return the xid of the part that `resource` has in `transaction`."""
+        return Xid(self._cluster, self._epoch, transaction, resource)
+
+    def owns(self, xid: Xid) -> bool:
+        """Return whether `xid` is from this cluster and epoch."""
+        return (xid.cluster, xid.epoch) == (self._cluster, self._epoch)
+
+    def commit_record(self, transaction: str, resources: Iterable[str]) -> Batch:
+        """Return the write and the conditions that `transaction` adds to its commit."""
+        key = self._records + transaction.encode()
+        conditions = Condition(key, expect_version=0), self._same_epoch, self._fence
+        return Batch((Put(key, _commit_value(resources)),), conditions)
+
+    async def decide(self, transaction: str) -> bool:
+        """Return True if `transaction` has a commit record. Otherwise ensure that it never gets one.
+
+        The result is also False after all resources have confirmed a commit, when nothing is left to roll back.
+        """
+        key = self._records + transaction.encode()
+        abort = Batch((Put(key, _ABORT),), (self._same_epoch, Condition(key, expect_version=0)))
+        while not (result := await self._keys.write(abort)):
+            if result.failed == 0:
+                raise Unavailable(f"the keys under {DECISIONS_PREFIX} were deleted or replaced: run recovery again")
+            if (record := await self._keys.read(Get(key))) is not None:
+                return bool(record.value != _ABORT)
+        return False
+
+    async def forget(self, transaction: str) -> None:
+        """Remove the commit record of a transaction that all its resources have committed."""
+        await self._keys.write(Delete(self._records + transaction.encode()))
+
+    async def records(self) -> list[KeyValue]:
+        """Return all commit and abort records."""
+        records: list[KeyValue] = []
+        cursor: bytes | None = self._records
+        while cursor is not None:
+            page: Page = await self._keys.read(Range(cursor, prefix_end(self._records), 1_000))
+            records += page.items
+            cursor = page.cursor
+        return records
+
+    def unconfirmed(self, record: KeyValue) -> list[Xid]:
+        """Return the xids that a commit record still waits for; none for an abort record."""
+        transaction = record.key.removeprefix(self._records).decode()
+        return [self.xid(transaction, name) for name in record.value.decode().split()[1:]]
+
+    async def confirm(self, record: KeyValue, remaining: Sequence[Xid]) -> None:
+        """Reduce a commit record to `remaining`, or remove it if none remain. A record that has changed is kept."""
+        value = _commit_value(xid.resource for xid in remaining) if remaining else None
+        await self._keys.write(CompareAndSet(record.key, value, None, record.version))
+
+    async def remove_aborts(self, records: Iterable[KeyValue]) -> None:
+        """Remove the abort records among `records` in full batches.
+
+        A paused client may resume at any time. It read the fence before it prepared, so a new fence stops its commit.
+        """
+        deletes = [Delete(record.key) for record in records if record.value == _ABORT]
+        for end in range(ABORT_RECORDS_MAX, len(deletes) + 1, ABORT_RECORDS_MAX):
+            await self._keys.write(Batch((Put(self._fence.key, b""), *deletes[end - ABORT_RECORDS_MAX : end]), ()))
+
+
+def _key(cluster: str, name: str) -> bytes:
+    """Return the key `name` in the decision log of `cluster`."""
+    return f"{DECISIONS_PREFIX}{cluster}/{name}".encode()
+
+
+def _commit_value(resources: Iterable[str]) -> bytes:
+    """Return the value of a commit record that waits for `resources`."""
+    return _COMMIT + " ".join(resources).encode()

@@ -1,0 +1,112 @@
+"""Finish the transactions that dead or stalled clients left prepared in external resources."""
+
+import asyncio
+from collections.abc import Iterable
+from math import inf
+
+import msgspec
+
+from aegis_replication._base.arguments import real_number
+from aegis_replication._client.transactions.decisions import DecisionLog, Keys
+from aegis_replication._client.transactions.resources import Resource, ResourceCalls, Xid
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import KeyValue
+
+
+class RecoveryReport(msgspec.Struct, frozen=True):
+    """The result of `recover_resources`. The lists hold xids.
+
+    * `committed`, `rolled_back`: finished by this call.
+    * `foreign`: left prepared, because they are from another cluster, or from before a restore or a loss of the log.
+    * `unconfirmed`: decided to commit, but their resource has failed or wasn't given.
+    * `errors`: the first error of each resource that failed, by name.
+    """
+
+    committed: list[str] = []
+    rolled_back: list[str] = []
+    foreign: list[str] = []
+    unconfirmed: list[str] = []
+    errors: dict[str, Exception] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing is left for an operator or a later recovery."""
+        return not (self.foreign or self.unconfirmed or self.errors)
+
+
+class Recovery:
+    """One run of recovery. It is safe beside other runs and running transactions, and may stop at any point."""
+
+    __slots__ = ("_grace", "_keys", "_reachable", "_report")
+
+    def __init__(self, keys: Keys, resources: Iterable[Resource], grace: float) -> None:
+        seconds = real_number(grace)
+        if seconds is None or not 0 <= seconds < inf:
+            raise InvalidArgument(f"grace = {grace!r}: give seconds, 0 or more")
+        if not isinstance(resources, Iterable):
+            raise InvalidArgument(f"resources is of type {type(resources).__name__}: give a list of resources")
+        self._keys, self._grace = keys, seconds
+        self._report = RecoveryReport()
+        self._reachable: dict[str, ResourceCalls] = {}
+        for calls in map(ResourceCalls, resources):
+            if self._reachable.setdefault(calls.name, calls) is not calls:
+                raise InvalidArgument(f"two resources are named {calls.name}: give each its own name")
+
+    async def run(self) -> RecoveryReport:
+        """Decide and finish the prepared transactions, and remove the records that are no longer needed."""
+        log = await DecisionLog.open(self._keys)
+        decisions = {each: await log.decide(each) for each in await self._stalled(log)}
+        # Records are read first. A commit record proves that its branches were prepared, so a branch that a later
+        # listing lacks is committed. An earlier listing may lack a branch that was not yet prepared.
+        records = await log.records()
+        prepared = await self._prepared()
+        for xid in sorted(prepared):
+            if not log.owns(xid):
+                self._report.foreign.append(str(xid))
+            elif xid.transaction in decisions and await self._finish(xid, is_committed=decisions[xid.transaction]):
+                prepared.remove(xid)
+        for record in records:
+            await self._confirm(log, record, prepared)
+        await log.remove_aborts(records)
+        return self._report
+
+    async def _stalled(self, log: DecisionLog) -> list[str]:
+        """Return the transactions of `log` that stay prepared throughout the grace period."""
+        found = {xid for xid in await self._prepared() if log.owns(xid)}
+        if found and self._grace:
+            await asyncio.sleep(self._grace)
+            found &= await self._prepared()
+        return sorted({xid.transaction for xid in found})
+
+    async def _prepared(self) -> set[Xid]:
+        """Return the prepared xids of all reachable resources."""
+        return set().union(*await asyncio.gather(*map(self._prepared_in, self._reachable.values())))
+
+    async def _prepared_in(self, calls: ResourceCalls) -> set[Xid]:
+        """Return the prepared xids of one resource. If it fails, exclude it from the rest of this run."""
+        try:
+            xids = map(Xid.parse, await calls.call("recover", self._keys.seconds))
+            return {xid for xid in xids if xid is not None and xid.resource == calls.name}
+        except Exception as error:
+            self._report.errors[calls.name] = error
+            del self._reachable[calls.name]
+            return set()
+
+    async def _finish(self, xid: Xid, *, is_committed: bool) -> bool:
+        """Commit or roll back `xid`, and return whether its resource succeeded."""
+        try:
+            await self._reachable[xid.resource].call("commit" if is_committed else "rollback", self._keys.seconds, xid)
+        except Exception as error:
+            self._report.errors.setdefault(xid.resource, error)
+            return False
+        (self._report.committed if is_committed else self._report.rolled_back).append(str(xid))
+        return True
+
+    async def _confirm(self, log: DecisionLog, record: KeyValue, prepared: set[Xid]) -> None:
+        """Remove the resources that are known to have committed from `record`."""
+        waiting = log.unconfirmed(record)
+        remaining = [xid for xid in waiting if xid in prepared or xid.resource not in self._reachable]
+        if remaining != waiting:
+            await log.confirm(record, remaining)
+        healthy = self._reachable.keys() - self._report.errors.keys()
+        self._report.unconfirmed.extend(str(xid) for xid in remaining if xid.resource not in healthy)
