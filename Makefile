@@ -18,6 +18,7 @@ endif
 endif
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
+POSTGRES_INSTALLED := $(VENV)/.postgres-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
 
 # Pinned here because it writes the pins of everything else.
@@ -40,10 +41,10 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-grpc test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-postgres test-grpc test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 install: $(INSTALLED) ## .venv with hash-pinned tools and this package in it
 
@@ -64,6 +65,10 @@ $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
 	@touch $@
 
+$(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/postgres.txt
+	@touch $@
+
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
@@ -75,6 +80,9 @@ test: install ## the tests of every change; TESTS=tests/paper for a part
 
 test-long: install ## the tests that take too long for `make test`
 	$(BIN)/pytest $(TESTS) -m long -n $(WORKERS) --dist loadgroup
+
+test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
+	$(BIN)/pytest tests/postgres -n 2
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \
@@ -134,6 +142,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
+	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -o requirements/postgres.txt
 
 $(LOCK_VENV)/bin/uv: | $(BIN)/python
 	$(BIN)/python -m venv $(LOCK_VENV)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from inspect import iscoroutinefunction
 from typing import Any, Final, Self
 
+from aegis_replication._base.forks import in_children, keep_inherited
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.transactions.resources import Worker, checked_name
 from aegis_replication.errors import InvalidArgument, PrepareRefused
@@ -28,13 +29,20 @@ class DbApiResource:
     def __init__(self, name: str, connect: Callable[[], Any]) -> None:
         self.name = name
         checked_name(self)
-        if not callable(connect) or hasattr(connect, "cursor"):
+        if hasattr(connect, "cursor") or not callable(connect):
             raise InvalidArgument(
                 f"connect is of type {type(connect).__name__}: give a function that opens a new connection, such as "
                 "lambda: psycopg.connect(dsn)"
             )
         self._connect = connect
         self._sessions: dict[str, _Session] = {}  # by xid; a method that uses a session takes it out
+        in_children(self, DbApiResource._on_forked)
+
+    def _on_forked(self) -> None:
+        """Keep a forked child from using or closing the parent's connections."""
+        keep_inherited(self._sessions)
+        self._sessions = {}
+        in_children(self, DbApiResource._on_forked)
 
     async def begin(self, xid: str) -> Any:
         """Return a new connection on which the transaction `xid` has begun."""

@@ -109,8 +109,9 @@ class ResourceCalls:
         function = getattr(self.resource, method, None)
         if function is None:
             return None
+        limit = asyncio.timeout(seconds)
         try:
-            async with asyncio.timeout(seconds) as limit:
+            async with limit:
                 result = await self._worker.call(function, *map(str, xids))
                 # The body of a generator may block, too.
                 return await self._worker.call(list, result) if isgenerator(result) else result

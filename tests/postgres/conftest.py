@@ -1,0 +1,58 @@
+"""Two private PostgreSQL servers and a cluster, for `make test-postgres`."""
+
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from aegis_replication import Sharding, sync
+from tests.support.free_ports import addresses
+from tests.support.postgres import Stores, sql
+
+
+@contextmanager
+def server() -> Iterator[str]:
+    """Run a new server that listens only on a socket in its own directory, and yield its connection string."""
+    program = max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"), default=shutil.which("pg_ctl"))
+    if program is None:
+        pytest.exit("PostgreSQL is missing: apt-get install postgresql, or put pg_ctl on PATH", returncode=1)
+    user = "nobody" if os.getuid() == 0 else None  # PostgreSQL refuses to run as root
+    # TMPDIR may be closed to that user, or too long for the path of a socket.
+    with tempfile.TemporaryDirectory(prefix="aegis-postgres-", dir="/tmp") as data:
+        if user:
+            shutil.chown(data, user)
+        run = partial(subprocess.run, user=user, cwd=data, env={"PGDATA": data, "LC_ALL": "C"}, check=True)
+        run([program, "init", "--silent", "-o", "-U test -A trust -E UTF8 --no-sync"])
+        run([program, "start", "--silent", "-o", f"-h '' -k {data} -p 5432 -F -c max_prepared_transactions=50"])
+        try:
+            yield f"host={data} port=5432 user=test dbname=postgres"
+        finally:
+            run([program, "stop", "--silent", "--mode=immediate"])
+
+
+@pytest.fixture(scope="session")
+def servers() -> Iterator[list[str]]:
+    """The connection strings of two servers, each with a table `orders`."""
+    with server() as first, server() as second:
+        for dsn in (first, second):
+            sql(dsn, "CREATE TABLE orders (name text UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        yield [first, second]
+
+
+@pytest.fixture(params=["blocking", "async"])
+def stores(request: pytest.FixtureRequest, servers: list[str]) -> Iterator[Stores]:
+    """The emptied servers and a new cluster. The variant with the async API and driver has shards."""
+    for dsn in servers:
+        for gid in sql(dsn, "SELECT gid FROM pg_prepared_xacts"):  # left by a failed test
+            sql(dsn, f"ROLLBACK PREPARED '{gid}'")
+        sql(dsn, "DELETE FROM orders")
+    (address,) = addresses(1)
+    shards = Sharding(shard_count=4, replication_factor=1) if request.param == "async" else None
+    with sync.open(listen=address, shards=shards, timeout=120) as db:
+        yield Stores(db, address, request.param, servers)

@@ -1,0 +1,65 @@
+"""External resources with real threads and disks: the blocking API, restarts and restores."""
+
+import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from aegis_replication import InvalidArgument, Sharding, sync
+from aegis_replication.transaction import CommitIncomplete, DbApiResource, RecoveryReport
+from tests.support.fake_resources import FakeResource, fail
+from tests.support.variants import long
+
+
+def test_blocking_methods_run_on_one_thread_beside_the_event_loop() -> None:
+    threads = []
+
+    class Blocking:
+        name = "blocking"
+
+        def prepare(self, xid: str) -> None:
+            threads.append(threading.current_thread())
+            db.increment("calls")  # raises on the event loop's thread
+
+        commit = rollback = prepare
+
+        def recover(self) -> Iterator[str]:
+            yield str(db.increment("calls"))
+
+    with sync.LocalCluster(1) as cluster:
+        db = cluster.client()
+        db.transact(lambda tx: tx.enlist(Blocking()))
+
+        assert threads == 2 * threads[:1] != []
+        assert db.recover_resources([Blocking()]) == RecoveryReport()
+
+
+def test_the_adapter_refuses_a_connection_and_a_driver_without_two_phase_commit() -> None:
+    with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(InvalidArgument, match="give a function"):
+        DbApiResource("a", connection)
+    with sync.LocalCluster(1) as cluster, pytest.raises(InvalidArgument, match="has no tpc_begin"):
+        cluster.client().transaction().enlist(DbApiResource("a", lambda: sqlite3.connect(":memory:")))
+
+
+@pytest.mark.usefixtures("small_segments")
+@pytest.mark.parametrize("shards", [None, *long(Sharding(strategy="range", replication_factor=1))])
+def test_an_xid_is_foreign_after_a_restore_but_not_after_a_restart(tmp_path: Path, shards: Sharding | None) -> None:
+    resource = FakeResource("a")
+    resource.once["before commit"] = fail
+    with sync.open(tmp_path / "old", shards=shards) as db:
+        tx = db.transaction()
+        tx.enlist(resource)
+        db.backup(tmp_path / "backup")
+        with pytest.raises(CommitIncomplete):
+            tx.commit()
+    (xid,) = resource.prepared
+
+    sync.restore(tmp_path / "backup", tmp_path / "new", cluster="aegis", same_cluster=True)
+
+    with sync.open(tmp_path / "new") as db:
+        assert db.recover_resources([resource], grace=0) == RecoveryReport(foreign=[xid])
+    with sync.open(tmp_path / "old", shards=shards) as db:
+        assert db.recover_resources([resource], grace=0) == RecoveryReport(committed=[xid])
