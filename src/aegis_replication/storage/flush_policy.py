@@ -10,6 +10,10 @@ FlushMode: TypeAlias = Literal["inline", "aside"]
 LIMIT_MS: Final = 2.0
 """If 99 of 100 flushes are shorter, waiting for them costs the event loop less than handing them to a helper."""
 
+TYPICAL_LIMIT_MS: Final = 1.0
+"""A disk whose flushes consistently take longer is probably remote, and will have spikes that outlast a heartbeat."""
+
+_STREAK: Final = 32  # consecutive flushes over TYPICAL_LIMIT_MS that count as consistent
 _WINDOW: Final = 1024  # the last flushes, from which the 99th percentile is taken
 _ENOUGH: Final = 1000  # flushes that the window must hold before the 99th percentile counts
 _CALM: Final = 1024  # background flushes before the first return to inline; doubles with each return
@@ -23,6 +27,7 @@ class FlushPolicy:
         "_calm_needed",
         "_over",
         "_since_change",
+        "_streak",
         "_window",
         "can_change",
         "count",
@@ -48,6 +53,7 @@ class FlushPolicy:
         # How long the last flushes took, in milliseconds, and how many of them were longer than LIMIT_MS.
         self._window: deque[float] = deque()
         self._over = 0
+        self._streak = 0
         # Flushes since the mode changed last, and how many of them a return to inline needs.
         self._since_change = 0
         self._calm_needed = _CALM
@@ -63,14 +69,17 @@ class FlushPolicy:
             self._over += 1
         if len(window) > _WINDOW and window.popleft() > LIMIT_MS:
             self._over -= 1
+        self._streak = self._streak + 1 if elapsed_ms > TYPICAL_LIMIT_MS else 0
         if not self.can_change:
             return None
         if self.mode == "inline":
             if elapsed_ms > self.stall_ms:
                 return self._change("aside", f"a flush took {elapsed_ms:.0f} ms, the limit is {self.stall_ms:.0f} ms")
+            if self._streak >= _STREAK:
+                return self._change("aside", f"{_STREAK} flushes in a row took over {TYPICAL_LIMIT_MS:.0f} ms")
             if len(window) >= _ENOUGH and self._over * 100 > len(window):
                 return self._change("aside", f"more than 1 in 100 flushes took over {LIMIT_MS:.0f} ms")
-        elif self._since_change >= self._calm_needed and self._over * 100 <= len(window):
+        elif self._since_change >= self._calm_needed and self._over * 100 <= len(window) and not self._streak:
             self._calm_needed = min(2 * self._calm_needed, _CALM_MAX)
             return self._change("inline", f"99 in 100 flushes took less than {LIMIT_MS:.0f} ms")
         return None

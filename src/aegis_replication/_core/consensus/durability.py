@@ -25,6 +25,7 @@ class PersistentState:
         "_write_number",
         "_writes",
         "group",
+        "last_write_ms",
         "log",
         "node",
         "now_ms",
@@ -51,6 +52,8 @@ class PersistentState:
         self._write_number = 0
         # Writes handed out and not yet durable, oldest first: (number, when).
         self._writes: deque[tuple[int, float]] = deque()
+        # How long the latest write took to become durable.
+        self.last_write_ms = 0.0
         # The write that holds the present term, vote and origin: the next one while they are still to be handed out;
         # 0 once they are durable.
         self._hard_state_write = 0
@@ -148,7 +151,7 @@ class PersistentState:
         )
         writes = self._writes
         while writes and writes[0][0] <= number:
-            writes.popleft()
+            self.last_write_ms = self.now_ms - writes.popleft()[1]
         self.log.on_written(number)
         if self._hard_state_write and self._hard_state_write <= number:
             self._hard_state_write = 0

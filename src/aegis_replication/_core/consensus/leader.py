@@ -41,6 +41,9 @@ from aegis_replication.log import Entry, Kind
 
 NO_OP, CONFIGURATION = int(Kind.NO_OP), int(Kind.CONFIGURATION)
 
+DISK_STALL_TIMEOUTS = 4
+"""A leader steps down if a write takes this many election timeouts. Cloud disks often have shorter spikes."""
+
 
 class Leader(Role):
     """The role of the one replica in a term that may append new entries."""
@@ -341,7 +344,7 @@ class Leader(Role):
         # After a pause of this process what came meanwhile is still unread: the disk's answer, and those of followers.
         asleep_ms = max(0.0, state.now_ms - self._heartbeats_ms[1] - 2 * state.config.heartbeat_interval_ms)
         stuck_ms = state.unfinished_write_ms - asleep_ms
-        if stuck_ms > state.config.election_timeout_max_ms and not state.is_full:
+        if stuck_ms > DISK_STALL_TIMEOUTS * state.config.election_timeout_max_ms and not state.is_full:
             return f"its disk has not finished a write for {stuck_ms:.0f} ms"
         if not (state.config.check_quorum or self._is_refused):
             return None

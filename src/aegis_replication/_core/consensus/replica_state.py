@@ -19,6 +19,8 @@ from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Replicated
 RECORD_BYTES: Final = 64
 """The maximum storage overhead of an entry beyond its frame."""
 
+_ELECTION_STRETCH_MAX = 8.0
+
 
 class ReplicaState(PersistentState):
     """The persistent state, plus the volatile state that survives role changes."""
@@ -155,10 +157,18 @@ class ReplicaState(PersistentState):
     # --- time ---
 
     def draw_election_deadline(self) -> float:
-        """When to stop waiting for a leader: drawn anew at each call, evenly from the configured range (§5.2)."""
+        """Return when to stop waiting for a leader, drawn uniformly from the configured range (§5.2).
+
+        An election takes two flushes in sequence. If they don't fit into the timeout, votes split or come too late in
+        every term. So while there is no leader, a slow disk stretches the range.
+        """
         config = self.config
         low = config.election_timeout_min_ms
-        return self.now_ms + low + (config.election_timeout_max_ms - low) * self.random.random()
+        spread = config.election_timeout_max_ms - low
+        if self.leader is None and 2 * self.last_write_ms > low:
+            stretch = min(4 * self.last_write_ms / low, _ELECTION_STRETCH_MAX)
+            low, spread = low * stretch, spread * stretch
+        return self.now_ms + low + spread * self.random.random()
 
     def draw_read_number(self) -> int:
         """A number for a question to the leader that no other question ever had (62 random bits)."""

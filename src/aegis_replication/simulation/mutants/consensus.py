@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._core.consensus import candidate, quorum, voting
+from aegis_replication._core.consensus import candidate, quorum, replica_state, voting
 from aegis_replication._core.consensus.contact import Contact
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.follower import Follower
@@ -320,5 +320,10 @@ CONSENSUS = (
         "conflicting_log_kept",
         "a log that contradicts an installed snapshot is kept after it",
         (around(Raft, "on_snapshot_installed", _keep_conflicting_log),),
+    ),
+    Mutant(
+        "election_outruns_disk",
+        "the election timeout ignores how long a vote takes to flush",
+        (instead(replica_state, "_ELECTION_STRETCH_MAX", 1.0),),
     ),
 )
