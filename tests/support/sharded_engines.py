@@ -60,14 +60,14 @@ class ShardedEngines:
 
     # --- nodes ---
 
-    def start(self, name, *, is_new=False, joins=True):
+    def start(self, name, *, is_new=False, joins=True, **raft):
         if is_new:
             self.disks[name] = MemoryStorage(Identity("aegis", name, next(self._numbers), joins=joins))
         disk = self.disks[name]
         introduction = PeerInfo(
             disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
         )
-        options = NodeOptions(config=RaftConfig(name, self.founders), introduction=introduction)
+        options = NodeOptions(config=RaftConfig(name, self.founders, **raft), introduction=introduction)
         found = disk.recover()
         self.engines[name] = ShardedEngine(
             node=name,

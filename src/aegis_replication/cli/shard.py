@@ -13,7 +13,15 @@ from cyclopts import App
 
 from aegis_replication._base.ids import node_id
 from aegis_replication._client.client import Client
-from aegis_replication._core.protocol.management import Describe, MoveReplica, Rebalance, SetPolicy, SplitShard
+from aegis_replication._core.consensus.changes import VOTERS_MAX
+from aegis_replication._core.protocol.management import (
+    Describe,
+    MoveReplica,
+    Rebalance,
+    SetPolicy,
+    SetReplicationFactor,
+    SplitShard,
+)
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
@@ -21,7 +29,7 @@ from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions,
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
-from aegis_replication.cluster.shards import generation_of
+from aegis_replication.cluster.shards import generation_of, steps_to_factor
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.shard.map import ShardMap
@@ -157,7 +165,7 @@ def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, f
 
 @app.command(
     help_epilogue=examples(
-        "aegis shard policy", "aegis shard policy --auto-rebalance off", "aegis shard policy --replace-after 30min"
+        "aegis shard policy", "aegis shard policy --auto-rebalance off", "aegis shard policy --replication-factor 5"
     )
 )
 def policy(
@@ -165,6 +173,8 @@ def policy(
     auto_rebalance: Literal["on", "off", "true", "false"] | None = None,
     replace_after: str | None = None,
     split_bytes: str | None = None,
+    replication_factor: int | None = None,
+    options: WaitOptions = WAIT_OPTIONS,
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
@@ -178,15 +188,38 @@ def policy(
         How long a node may be unreachable before its replicas are rebuilt elsewhere, such as 90s, 30min or 2h.
     split_bytes
         The size of keys and values above which a shard splits automatically, such as 64MiB; 0: never.
+    replication_factor
+        The number of replicas of each shard. The command waits until replicas have been added or removed.
     """
     request = SetPolicy(
         None if auto_rebalance is None else auto_rebalance in ("on", "true"),
         None if replace_after is None else _milliseconds(replace_after),
         None if split_bytes is None else _size_bytes(split_bytes),
     )
+    if replication_factor is not None:
+        if request != SetPolicy():
+            raise InvalidArgument("--replication-factor moves data: change the other settings in a separate command")
+        order = _factor_order(replication_factor)
+        _with_shards(target, lambda db: execute(db, order, options, format.output))
+        return
+    if options != WAIT_OPTIONS:
+        raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
     overview = _with_shards(target, lambda db: db.manage(request))
     with nullcontext() if request == SetPolicy() else report("the policy is set"):
         print_record(msgspec.structs.asdict(overview.sharding) | {"shard_count": len(overview.shards)}, format.output)
+
+
+def _factor_order(factor: int) -> Order:
+    """Return the order for --replication-factor."""
+    if not 1 <= factor <= VOTERS_MAX:
+        raise InvalidArgument(f"--replication-factor {factor}: give 1 to {VOTERS_MAX}, such as 3")
+    return Order(
+        SetReplicationFactor(factor),
+        partial(Cluster.set_replication_factor, factor=factor),
+        steps_left=steps_to_factor,
+        doing=f"changing the replication factor to {factor}",
+        done=f"the replication factor is {factor}" + (": a shard now tolerates no node failure" if factor < 3 else ""),
+    )
 
 
 def _milliseconds(text: str) -> int:

@@ -10,7 +10,14 @@ from cyclopts import Parameter
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
-from aegis_replication._core.protocol.management import MoveReplica, Rebalance, SetNodeState, ShardOverview, SplitShard
+from aegis_replication._core.protocol.management import (
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetReplicationFactor,
+    ShardOverview,
+    SplitShard,
+)
 from aegis_replication.cli.exit_codes import UnderWay
 from aegis_replication.cli.output import report, say
 from aegis_replication.cli.progress import follow, progress
@@ -43,7 +50,7 @@ WAIT_OPTIONS = WaitOptions()
 class Order:
     """A request, the call that waits for its end, and what to say about it."""
 
-    request: SetNodeState | MoveReplica | SplitShard | Rebalance
+    request: SetNodeState | MoveReplica | SplitShard | Rebalance | SetReplicationFactor
     call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"

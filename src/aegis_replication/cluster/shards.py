@@ -16,6 +16,7 @@ from aegis_replication._core.protocol.management import (
     Rebalance,
     SetNodeState,
     SetPolicy,
+    SetReplicationFactor,
     ShardOverview,
     SplitShard,
 )
@@ -185,6 +186,29 @@ class ClusterShards:
         size_bytes = None if split_bytes is None else whole("split_bytes", split_bytes)
         return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms, size_bytes), timeout=timeout)
 
+    async def set_replication_factor(
+        self,
+        factor: int,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Add or remove replicas, one at a time per shard, until every shard has `factor` of them.
+
+        Raises ChangeRefused if too few nodes can hold replicas, or if another call changes the factor meanwhile.
+        """
+        request = SetReplicationFactor(whole("factor", factor), dry_run)
+
+        def is_reached(overview: ShardOverview) -> bool:
+            """Whether every shard has the requested number of replicas."""
+            if (current := overview.sharding.replication_factor) != request.factor:
+                raise ChangeRefused(f"another request has changed the replication factor to {current}")
+            return not steps_to_factor(overview)
+
+        return await self._submit(request, is_reached if wait and not dry_run else None, on_progress, timeout)
+
     # --- internals ---
 
     async def _drain_shards(
@@ -231,6 +255,12 @@ def state_of(overview: ShardOverview, node: NodeId) -> NodeState | None:
 def generation_of(overview: ShardOverview, shard: GroupId) -> int:
     """Return the generation of `shard`; 0 if there is no such shard."""
     return next((row.generation for row in overview.shards if row.id == shard), 0)
+
+
+def steps_to_factor(overview: ShardOverview) -> int:
+    """Return how many replicas must still be added or removed to reach the replication factor."""
+    planned = sum(abs(len(row.voters) - overview.sharding.replication_factor) for row in overview.shards)
+    return planned + sum(len(move.sources) != len(move.targets) for move in overview.moving)
 
 
 def _is_at_rest(overview: ShardOverview) -> bool:

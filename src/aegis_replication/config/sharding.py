@@ -16,7 +16,7 @@ LABEL_CHARACTERS_MAX: Final = 255
 REPLACE_AFTER_MS_MIN: Final = 1000
 REPLACE_AFTER_MS_MAX: Final = 365 * 24 * 3600 * 1000
 
-_POLICY: Final = ("auto_rebalance", "replace_after_ms", "split_bytes")  # these can be changed in a running cluster
+_POLICY: Final = ("auto_rebalance", "replace_after_ms", "split_bytes", "replication_factor")  # changeable at run time
 
 
 class ShardSettings(msgspec.Struct, frozen=True):

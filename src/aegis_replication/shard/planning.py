@@ -5,6 +5,7 @@ A plan depends only on its arguments. After all its moves are applied, planning 
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import combinations
 from typing import Final, Literal, TypeAlias, get_args
 
@@ -158,13 +159,19 @@ class _Plan:
                     self.holds[node] += 1
 
     def drop_surplus(self, factor: int) -> None:
-        """Take replicas from shards that have too many: from lost and leaving nodes first, then from the fullest."""
+        """Remove replicas from shards that have more than `factor`."""
         for shard in self.voters:
             while len(voters := self.voters[shard]) > factor:
-                surplus = max(voters, key=lambda node: (node not in self.holds, self.holds[node], node))
+                surplus = max(voters, key=partial(self._drop_priority, shard))
                 if surplus in self.holds:
                     self.holds[surplus] -= 1
                 self._name(shard, tuple(node for node in voters if node != surplus), "has more replicas than wanted")
+
+    def _drop_priority(self, shard: GroupId, node: NodeId) -> tuple[bool, bool, bool, int, int, NodeId]:
+        """Rank a replica for removal. Lost and leaving nodes come first, then avoided, crowded and full ones."""
+        is_avoided = node in self.avoid
+        is_suspect = is_avoided and self.nodes.get(node) == "up"  # a drained node is avoided too, but is healthy
+        return node not in self.holds, is_suspect, is_avoided, self._crowding(shard, None, node), self.holds[node], node
 
     def add_missing(self, factor: int) -> None:
         """Add replicas to each under-replicated shard until it has `factor`."""

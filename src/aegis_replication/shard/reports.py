@@ -31,6 +31,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
     site: Site = Site()
     may_lead: bool = True  # False with priority 0
     is_full: bool = False
+    period_ms: float = 0.0  # the interval between the node's reports; 0 from older nodes
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):

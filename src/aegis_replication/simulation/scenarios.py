@@ -10,6 +10,7 @@ from aegis_replication.simulation import mutants
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.shards.replication_factor import ReplicationFactorRun
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.variants import VARIANTS
@@ -21,6 +22,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         for each in VARIANTS
     },
     "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1, shards_default=3),
+    "replication-factor": Scenario(
+        "the replication factor rises and falls", ReplicationFactorRun, shards_min=1, shards_default=3
+    ),
     "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2, shards_default=3),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }

@@ -116,3 +116,16 @@ def test_what_cannot_be_done_is_refused_by_name() -> None:
                 await cluster.set_policy(replace_after=float("inf"))
 
     run(main())
+
+
+@story
+async def test_the_replication_factor_falls_and_rises(local: LocalCluster, cluster: Cluster) -> None:
+    await cluster.client.put("k", "v")
+    assert len((await cluster.set_replication_factor(4, dry_run=True)).planned) == 4
+    assert (await cluster.shards()).sharding.replication_factor == 3
+
+    for factor in (1, 4):
+        overview = await cluster.set_replication_factor(factor)
+
+        assert [len(row.copies) for row in overview.shards] == [factor] * 4
+        assert await cluster.client.count() == 1

@@ -71,7 +71,16 @@ class SetPolicy(_Request, frozen=True, tag="policy"):
     split_bytes: int | None = None
 
 
-ManagementRequest: TypeAlias = Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy
+class SetReplicationFactor(_Request, frozen=True, tag="factor"):
+    """Change the number of replicas of every shard. Older nodes would ignore a new field of SetPolicy."""
+
+    factor: int
+    is_dry_run: bool = False
+
+
+ManagementRequest: TypeAlias = (
+    Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy | SetReplicationFactor
+)
 
 # --- the answer; the names of its fields are API --------------------------------------------------------------------
 

@@ -62,6 +62,7 @@ class ShardedEngine(ReplicationEngine):
         "_is_leaving",
         "_next_period_ms",
         "_options",
+        "_reported_term",
         "_requests",
         "_disk_space",
         "_period_ms",
@@ -94,6 +95,8 @@ class ShardedEngine(ReplicationEngine):
         self._saved = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
         self._period_ms = spec.config.election_timeout_max_ms
         self._next_period_ms = now_ms
+        # The catalog's term at the last report. A new leader gets a report at once, because its period may be shorter.
+        self._reported_term = 0
         self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
         self.manager = Manager(self.home, options.founding)
         self._requests = ShardRequests(self.home, self.manager)
@@ -169,6 +172,8 @@ class ShardedEngine(ReplicationEngine):
             if is_revised or self.now_ms >= self._next_period_ms:
                 self._next_period_ms = self.now_ms + self._period_ms
                 self._follow_catalog(effects)
+                is_report_due = True
+            elif self._reported_term != self.home.raft.term and self.home.raft.leader is not None:
                 is_report_due = True
         if is_report_due:
             self._send_report(effects)
@@ -250,7 +255,9 @@ class ShardedEngine(ReplicationEngine):
             self._options.site,
             may_lead=self.home.raft.config.priority > 0,
             is_full=bool(self.home.full),
+            period_ms=self._period_ms,
         )
+        self._reported_term = self.home.raft.term
         if leader == self.node:
             self.manager.on_report(self.node, report)
         else:
@@ -321,6 +328,8 @@ class ShardedEngine(ReplicationEngine):
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Store the peer's info and pass it to all replicas."""
         self._peer_infos[event.peer] = shard_peer_info(event.introduction)
+        if event.peer == self.home.raft.leader:
+            self._reported_term = 0  # the last report may have been lost with the connection
         super()._on_peer_connected(event)
 
     def _pass_peer_info(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:

@@ -206,6 +206,8 @@ def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
     if not old.revision:
         yield f"begins a sharded cluster: {new.sharding.describe()}", False
         return
+    if (factor := new.sharding.replication_factor) != old.sharding.replication_factor:
+        yield f"the replication factor changes from {old.sharding.replication_factor} to {factor}", False
     for node, row in new.nodes.items():
         if node in old.nodes and row.state != old.nodes[node].state:
             yield f"{node} is {'removed' if row.is_removed else row.state}", row.is_lost

@@ -9,7 +9,7 @@ from aegis_replication.shard.planning import Move
 from aegis_replication.shard.reports import ReplicaReport, Report
 
 ANSWER_PERIODS: Final = 5
-"""A node answers if its last report is younger than so many periods."""
+"""A node answers if its last report is younger than so many periods: its own or the leader's, whichever is longer."""
 
 
 class NodeReports:
@@ -33,8 +33,9 @@ class NodeReports:
         self.age_ms += min(now_ms - self._now_ms, self.period_ms)
         self._now_ms = now_ms
         self._heard_ms = {node: self._heard_ms.get(node, self.age_ms) for node in members}
-        for node in list(self.reports):
-            if node not in members or self.silent_ms(node) >= ANSWER_PERIODS * self.period_ms:
+        for node, report in list(self.reports.items()):
+            period_ms = report.period_ms if report.period_ms > self.period_ms else self.period_ms
+            if node not in members or self.silent_ms(node) >= ANSWER_PERIODS * period_ms:
                 del self.reports[node]
 
     def add(self, node: NodeId, report: Report) -> None:

@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
+from aegis_replication._core.consensus.changes import VOTERS_MAX, AddLearner, Remove, Replace
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.protocol.admin import AdminRequest, Jointly
 from aegis_replication._core.protocol.management import (
@@ -14,6 +14,7 @@ from aegis_replication._core.protocol.management import (
     Rebalance,
     SetNodeState,
     SetPolicy,
+    SetReplicationFactor,
     SplitShard,
 )
 from aegis_replication._core.sharding.decisions import move_obstacle
@@ -38,6 +39,9 @@ def carry_out(request: ManagementRequest, catalog: Catalog, node_reports: NodeRe
         return replace(catalog, is_rebalancing=True)
     if isinstance(request, SetPolicy):
         return _set_policy(request, catalog)
+    if isinstance(request, SetReplicationFactor) and request.factor != catalog.sharding.replication_factor:
+        check_factor(request.factor, catalog, node_reports)
+        return replace(catalog, sharding=replace(catalog.sharding, replication_factor=request.factor))
     return catalog
 
 
@@ -114,6 +118,24 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
             raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
         sharding = replace(sharding, split_bytes=request.split_bytes)
     return replace(catalog, sharding=sharding)
+
+
+def check_factor(factor: int, catalog: Catalog, node_reports: NodeReports) -> None:
+    """Raise InvalidArgument or ChangeRefused unless the nodes can hold `factor` replicas of each shard."""
+    if not 1 <= factor <= VOTERS_MAX:
+        raise InvalidArgument(f"replication_factor = {factor}: give 1 to {VOTERS_MAX}, such as 3")
+    holding = sorted(node for node, row in catalog.nodes.items() if row.state in HOLDING)
+    if len(holding) < factor:
+        raise ChangeRefused(
+            f"replication_factor = {factor} needs as many nodes, and {len(holding)} can hold replicas "
+            f"({', '.join(holding)}): add {factor - len(holding)} more first (aegis node start --join)"
+        )
+    unable = [node for node in holding if not node_reports.has_capacity(node)]
+    if factor > max(catalog.sharding.replication_factor, len(holding) - len(unable)):
+        raise ChangeRefused(
+            f"replication_factor = {factor} needs nodes that are unreachable or have a full disk "
+            f"({', '.join(unable)}): repair or replace them first"
+        )
 
 
 def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:

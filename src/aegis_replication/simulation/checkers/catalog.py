@@ -46,6 +46,7 @@ class CatalogChecker:
             return
         before, self.newest = self.newest, catalog
         _check_tokens(catalog)
+        _check_factor(before, catalog)
         for shard, old in before.placements.items():
             new = catalog.placements[shard]
             if len(set(old.shard.voters) - {*new.shard.voters, *new.wiped}) > 1:
@@ -83,6 +84,21 @@ class CatalogChecker:
         if node in members or node in holders:
             detail = f"{node} frees shard {shard}, whose members are {sorted(members)}, and its holders {holders}"
             raise InvariantBroken("a replica that counts is never freed", detail)
+
+
+def _check_factor(before: Catalog, after: Catalog) -> None:
+    """Check that a new replication factor fits the nodes, and that only surplus replicas are dropped."""
+    factor = after.sharding.replication_factor
+    usable = {node for node, row in after.nodes.items() if row.state in ("up", "draining")}
+    if before.revision and factor != before.sharding.replication_factor and factor > len(usable):
+        detail = f"revision {after.revision} sets factor {factor} on {sorted(usable)}"
+        raise InvariantBroken("the replication factor is kept", detail)
+    for shard, old in before.placements.items():
+        new = after.placements[shard]
+        dropped = usable.intersection(old.shard.voters).difference(new.shard.voters, new.wiped)
+        if dropped and len(new.shard.voters) < min(factor, len(old.shard.voters)):
+            detail = f"revision {after.revision} leaves shard {shard} on {new.shard.voters} at factor {factor}"
+            raise InvariantBroken("the replication factor is kept", detail)
 
 
 def _check_tokens(catalog: Catalog) -> None:

@@ -7,13 +7,14 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects
-from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding import orders, reconciliation
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.freeing import Freeing
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.planning import _Plan
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 _SHARDS: Final = 4
@@ -42,6 +43,20 @@ def _only_wanted_hold(moved_to: Any, placement: Placement, voters: tuple[NodeId,
 
 
 SHARDS = (
+    Mutant(
+        "factor_not_checked",
+        "a replication factor is accepted although there are too few nodes for it",
+        (instead(orders, "check_factor", lambda factor, catalog, node_reports: None),),
+        _SHARDS,
+        scenario="replication-factor",
+    ),
+    Mutant(
+        "live_replica_dropped",
+        "a lower replication factor drops a live replica and keeps an unreachable one",
+        (instead(_Plan, "_drop_priority", lambda plan, shard, node: node),),
+        _SHARDS,
+        scenario="replication-factor",
+    ),
     Mutant(
         "catalog_not_saved",
         "a node acts on a catalog that its disk doesn't hold as a snapshot, and so on older ones after a restart",

@@ -161,7 +161,7 @@ class ShardedCluster(Cluster):
         """Yield what a shard lacks: its copies, its wanted leader, or entries on some replica."""
         shard, hosts = placement.shard.id, [self.hosts[node] for node in placement.shard.voters]
         replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.engine.replicas]
-        if not placement.is_settled or len(replicas) != self.sharding.replication_factor:
+        if not placement.is_settled or len(replicas) != self.catalog.sharding.replication_factor:
             yield f"shard {shard} has {len(replicas)} copies at {placement}"
         elif not replicas[0].raft.is_leader:
             yield f"{replicas[0].node} doesn't lead shard {shard}"

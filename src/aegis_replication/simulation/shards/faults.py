@@ -7,7 +7,13 @@ from typing import Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.quorum import is_supported
-from aegis_replication._core.protocol.management import MoveReplica, Rebalance, SetNodeState, SplitShard
+from aegis_replication._core.protocol.management import (
+    MoveReplica,
+    Rebalance,
+    SetNodeState,
+    SetReplicationFactor,
+    SplitShard,
+)
 from aegis_replication.simulation.bit_rot import BitRot
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster_state import holding, running
@@ -61,6 +67,7 @@ class ShardFaults:
         "_operators",
         "_random",
         "_rot",
+        "factors",
         "split_keys",
     )
 
@@ -74,6 +81,7 @@ class ShardFaults:
         self._away: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
         self.split_keys: list[bytes] = []  # the keys that clients use
+        self.factors: tuple[int, ...] = ()  # the replication factors that operators request
 
     def begin(self) -> None:
         """Start injecting faults."""
@@ -81,6 +89,8 @@ class ShardFaults:
         self._within(1.0, self._inject)
         if self._random.random() < 0.7:
             self._within(6.0, self._split)
+        if self.factors:
+            self._within(2.0, self._change_factor)
 
     def dismiss(self) -> None:
         """Stop injecting faults, start the nodes that are away, and cancel optional requests."""
@@ -96,7 +106,8 @@ class ShardFaults:
         """Add nodes until as many stay as the replication factor needs."""
         cluster, rows = self._cluster, self._cluster.catalog.nodes
         staying = [node for node in self._nodes() if node not in rows or rows[node].wanted != "leaving"]
-        for _ in range(cluster.sharding.replication_factor - len(staying)):
+        sharding = cluster.catalog.sharding if cluster.catalog.revision else cluster.sharding
+        for _ in range(sharding.replication_factor - len(staying)):
             self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
 
     def _inject(self) -> None:
@@ -170,6 +181,13 @@ class ShardFaults:
     def rebalance(self) -> None:
         """Request a rebalance, even if automatic balancing is off."""
         self._ask("rebalance_ordered", order(Rebalance()))
+
+    def _change_factor(self) -> None:
+        """Request another replication factor, often during the previous change, and schedule the next request."""
+        current = self._cluster.catalog.sharding.replication_factor
+        factor = self._random.choice([each for each in self.factors if each != current])
+        self._ask("factor_raised" if factor > current else "factor_lowered", order(SetReplicationFactor(factor)))
+        self._within(8.0, self._change_factor)
 
     def _split(self) -> None:
         """Split a key's shard at the key or in the middle, often with another fault, and schedule the next split."""
@@ -275,7 +293,7 @@ class ShardFaults:
                 for configuration in host.replica(group).raft.configurations.held:
                     halves += [configuration.voters, configuration.outgoing]
         is_repaired = not any(cluster.catalog.held_by(node) or node in cluster.members.voters for node in self._lost)
-        is_redundant = cluster.sharding.replication_factor >= 3 and is_repaired
+        is_redundant = min((cluster.sharding.replication_factor, *self.factors)) >= 3 and is_repaired
         return is_redundant and all(is_supported(half, (), set(half) - nodes) for half in halves if half)
 
 

@@ -184,3 +184,19 @@ def test_a_shard_takes_no_key_of_another_shard_and_no_request_by_another_map(sin
 
     assert f"belongs to shard {own}" in single_copies.ask_leader(wire.COMMAND, other, put_body(b"key", b""))[1]
     assert single_copies.ask_leader(wire.COMMAND, own, put_body(b"key", b"", generation=2))[0] == wire.MOVED
+
+
+def test_a_node_with_longer_election_timeouts_counts_as_silent_only_when_it_is():
+    cluster = ShardedEngines(3)
+    slow, successor = sorted(set(cluster.founders) - {cluster.leader()})
+    cluster.kill(slow)
+    cluster.start(slow, election_timeout=(1000, 2000))
+
+    for step in range(60):
+        if step == 22:
+            cluster.admin(Transfer(successor))
+        cluster.pass_time(100)
+        assert all(row.is_answering for row in cluster.overview.nodes), step
+
+    cluster.kill(slow)
+    cluster.until(lambda: f"{slow} is silent" in "".join(cluster.overview.notes), every_ms=1000)

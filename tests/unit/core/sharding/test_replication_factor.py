@@ -1,0 +1,41 @@
+"""The manager raises and lowers the replication factor of a running cluster."""
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import SetReplicationFactor
+from aegis_replication.shard import Site
+from tests.support.sharded_engines import ShardedEngines
+
+
+def test_a_factor_that_the_nodes_cannot_carry_is_refused():
+    cluster = ShardedEngines(4)
+    cluster.kill("n4")
+    cluster.pass_time(2000)
+
+    replies = {factor: cluster.manage(SetReplicationFactor(factor)) for factor in (5, 4)}
+
+    assert cluster.catalog.sharding.replication_factor == 3
+    assert "add 1 more first" in replies[5][1][1]
+    assert "unreachable or have a full disk (n4)" in replies[4][1][1]
+    assert cluster.manage(SetReplicationFactor(0))[0] == wire.INVALID
+
+
+def test_a_lower_factor_drops_unreachable_replicas_first():
+    cluster = ShardedEngines(5, replication_factor=5)
+    cluster.put(b"k", b"v")
+    cluster.kill("n2")
+    cluster.pass_time(2000)
+
+    cluster.manage(SetReplicationFactor(3))
+    cluster.rest()
+
+    assert (len(cluster.holders()), cluster.get(b"k")) == (3, b"v")
+
+
+def test_a_lower_factor_keeps_the_spread_over_zones_without_copying():
+    sites = {f"n{number}": Site(zone=zone) for number, zone in enumerate("aaabc", 1)}
+    cluster = ShardedEngines(5, sites=sites, replication_factor=5)
+
+    cluster.manage(SetReplicationFactor(3))
+    cluster.rest()
+
+    assert (cluster.holders(), cluster.catalog.moves) == (["n1", "n4", "n5"], 0)
