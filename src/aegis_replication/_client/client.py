@@ -207,6 +207,7 @@ class Client(UsersClient, BackupClient):
         """Create the parts that belong to one process: connections, sessions and routes."""
         self._exchange = Exchange(self._connector, addresses)
         self._replicas = Replicas(self._connector, self._random)
+        self._replicas.links.on_settings = self._exchange.note_settings
         self._all_links = self._exchange.links, self._replicas.links
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)

@@ -9,11 +9,12 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._core.auth.rules import digest_of
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
@@ -30,7 +31,6 @@ from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
@@ -41,6 +41,9 @@ from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
 from aegis_replication.transport.tls import Credentials, load_credentials
+
+PEER_QUEUE_BYTES: Final = wire.limits_for(None).frame_bytes
+"""The size of the send queue to each peer, which must fit the largest entry."""
 
 StorageLike: TypeAlias = Storage | str | os.PathLike[str] | None
 """A directory, a Storage, or None (also "memory") to keep all in memory, for as long as the node lives."""
@@ -77,29 +80,33 @@ async def make_node(config: NodeConfig) -> Node:
         clients, peers = ports or await _take_ports(config, unless_made)
         unless_made.pop_all()
     config = config.listening_at(clients=clients.number, peers=peers.number)
-    limits = config.wire_limits()
-    value_limits = KeyValueLimits(value_bytes=limits.value_bytes)
-    machine = SessionMachine(KeyValueMachine(value_limits))
+    machine = SessionMachine(KeyValueMachine())
     introduction = make_peer_info(
-        raft, storage, machine, shards, client_address=config.advertise, peer_address=config.peer_advertise
+        raft,
+        storage,
+        machine,
+        shards,
+        client_address=config.advertise,
+        peer_address=config.peer_advertise,
+        settings=config.explicit_settings(),
     )
-    own = wire.own_hello(config.cluster.name, config.node_id, introduction, limits)
+    own = wire.own_hello(config.cluster.name, config.node_id, introduction, wire.limits_for(None))
     make_peers, make_clients = port_makers(config.transport.kind)
     node = Node(
         NodeOptions(
             config=raft,
             cluster=config.cluster.name,
             introduction=introduction,
-            consistency_level=config.replication.consistency_level,
             listening_seconds=called_within(config.peer_listen),
             transport_iterations=ITERATIONS[config.transport.kind],
             founding_refusal=founding_refusal,
             shards=shards,
             rescue_digest=rescue_digest,
-            shard_limits=value_limits,
         ),
         storage=storage,
-        peers=make_peers(own, config.peers, listen=peers, random=Random(), credentials=credentials),
+        peers=make_peers(
+            own, config.peers, listen=peers, random=Random(), queue_bytes=PEER_QUEUE_BYTES, credentials=credentials
+        ),
         client_ports=[
             make_clients(
                 own,
@@ -306,6 +313,7 @@ def make_peer_info(
     *,
     client_address: str,
     peer_address: str,
+    settings: ClusterSettings | None = None,
 ) -> PeerInfo:
     """Return the peer info that a node with this storage and machine sends in its first handshakes."""
     founding = bootstrap_settings(shards, storage.identity)
@@ -320,4 +328,5 @@ def make_peer_info(
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
         sharding=founding.describe() if founding else "",
+        settings=settings,
     )

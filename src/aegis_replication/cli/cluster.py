@@ -1,18 +1,22 @@
-"""The commands of `aegis cluster`: leadership transfer, lease reads, and recovery from a lost majority."""
+"""The commands of `aegis cluster`: settings, leadership transfer, lease reads, and recovery from a lost majority."""
 
+from contextlib import nullcontext
 from typing import Literal
 
 from cyclopts import App
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES, DefaultLevel, checked_settings
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
+from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.errors import InvalidArgument
 
 app = App(
     name="cluster",
-    help="Transfer leadership, configure lease reads, or recover from a lost majority.",
+    help="Change cluster settings, transfer leadership, configure lease reads, or recover from a lost majority.",
     help_epilogue=examples(
         "aegis cluster transfer-leader n2",
         "aegis cluster lease on",
@@ -70,3 +74,44 @@ def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TAR
     else:
         with report("leases are on" if lease_ms else "leases are off"):
             print_record({"lease": "on" if lease_ms else "off", "lease_ms": lease_ms}, format.output)
+
+
+@app.command(
+    help_epilogue=examples(
+        "aegis cluster settings", "aegis cluster settings --consistency-level all --value-bytes 4MiB"
+    )
+)
+def settings(
+    *,
+    consistency_level: DefaultLevel | None = None,
+    value_bytes: str | None = None,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Print or change the replicated settings. Nodes and connected clients follow without a restart.
+
+    A node that was started with an explicit setting keeps it, and `aegis status` names that node.
+
+    Parameters
+    ----------
+    consistency_level
+        The level of reads and writes that name none.
+    value_bytes
+        The size limit of new values, 1KiB to 8MiB. The request size limit follows from it.
+    """
+    size = None
+    if value_bytes is not None and (size := parse_size(value_bytes)) is None:
+        raise InvalidArgument(f"--value-bytes {value_bytes}: give a size such as 4MiB")
+    changes = checked_settings(consistency_level, size)
+
+    async def main() -> None:
+        async with target.connect() as database:
+            current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
+            with report("the settings are changed") if changes else nullcontext():
+                print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
+            for status in await database.status():
+                for name, value in status.report.get("explicit_settings", {}).items():
+                    if value != getattr(current, name, value):
+                        say(f"aegis: {status.node} keeps {name} = {value}: restart it without that setting")
+
+    run(main())

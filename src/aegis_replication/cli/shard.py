@@ -5,7 +5,6 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from math import ceil
 from typing import Literal, TypeVar
 
 import msgspec
@@ -27,6 +26,7 @@ from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_map
+from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
 from aegis_replication.cluster.shards import generation_of, steps_to_factor
@@ -43,7 +43,6 @@ app = App(
 Result = TypeVar("Result")
 
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
-_UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
@@ -232,14 +231,9 @@ def _milliseconds(text: str) -> int:
 
 def _size_bytes(text: str) -> int:
     """Return the size of --split-bytes."""
-    match = re.fullmatch(r"(\d{1,13}(?:\.\d+)?) *([a-z]*)", text.strip().lower())
-    if (
-        match is None
-        or match[2] not in _UNIT_BYTES
-        or (size := float(match[1]) * _UNIT_BYTES[match[2]]) > SPLIT_BYTES_MAX
-    ):
+    if (size := parse_size(text)) is None or size > SPLIT_BYTES_MAX:
         raise InvalidArgument(f"--split-bytes {text}: give a size such as 64MiB, at most 1024GiB, or 0 for no splits")
-    return ceil(size)
+    return size
 
 
 async def _shard_map(db: Client) -> ShardMap:

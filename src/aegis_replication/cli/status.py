@@ -14,6 +14,7 @@ from aegis_replication._server.observability.rows import home_of, node_row, summ
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
+from aegis_replication.cli.setting_differences import setting_differences
 from aegis_replication.cli.shard_output import headline, overview_record, say_notes
 from aegis_replication.cli.shard_status import shard_metrics, shard_problems
 from aegis_replication.cli.target import TARGET, Target
@@ -58,7 +59,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     """Show each node's role, replication lag and disk latency. If the cluster is unhealthy, the exit code is 7.
 
     Problems include a missing leader, a node that doesn't follow the leader, diverged replicas, and under-replicated
-    shards.
+    shards. Nodes whose settings differ are named, but don't make the cluster unhealthy.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
     nodes = ask_all(
@@ -85,9 +86,10 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
             problems.append(f"copies and moves of shards are unknown: {error}")
         rows = [row | metrics for row, metrics in zip(rows, shard_metrics(nodes, overview), strict=True)]
         problems += shard_problems(nodes, overview)
+    differences = list(setting_differences(nodes, leader))
     if format.output == "json":
         shards = {"shards": overview_record(overview) if overview else None} if is_sharded else {}
-        print_json(summary(leader, problems, rows) | shards)
+        print_json(summary(leader, problems, rows) | shards | {"differences": differences})
     else:
         print_rows(rows, format.output, columns=_SHARDED_COLUMNS if is_sharded else _COLUMNS, titles=_TITLES)
         if overview and format.output == "table":
@@ -96,7 +98,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
             say_notes(overview)
         for note in dict.fromkeys(each for row in rows for each in row["interventions"]):
             say(f"aegis: {note}")
-        for note in filter(None, (_held_back(rows), "" if is_sharded else _mixed_python(rows))):
+        for note in filter(None, (*differences, _held_back(rows), "" if is_sharded else _mixed_python(rows))):
             say(f"aegis: {note}")
     for problem in problems:
         say(f"aegis: {problem}")

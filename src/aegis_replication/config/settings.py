@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings, checked_settings
 from aegis_replication._core.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication._core.protocol.wire import Limits
 from aegis_replication.config.sharding import (
@@ -114,7 +115,7 @@ class ReplicationSection(_Section, frozen=True):
     replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=FACTOR_MAX)] = 3
     consistency_level: Annotated[
         Literal["one", "quorum", "all"],
-        _about("the default consistency level of reads and writes"),
+        _about("the default consistency level; if set, overrides the cluster's"),
     ] = "quorum"
 
 
@@ -131,7 +132,7 @@ RaftSection: Final[Any] = msgspec.defstruct(
     bases=(_Section,),
     frozen=True,
 )
-"""[raft]: timing and batching; equal on all nodes. Its fields are the settings of RaftConfig that a file may set."""
+"""[raft]: timing and batching. Its fields are the settings of RaftConfig that a file may set."""
 
 
 class ShardingSection(_Section, frozen=True):
@@ -167,7 +168,9 @@ class TransportSection(_Section, frozen=True):
 class LimitsSection(_Section, frozen=True):
     """[limits]: limits on value size and connections."""
 
-    value_bytes: Annotated[int, _unit("bytes", "the largest value", ge=1024, le=VALUE_BYTES_MAX)] = 1024 * 1024
+    value_bytes: Annotated[
+        int, _unit("bytes", "the largest value; if set, overrides the cluster's", ge=1024, le=VALUE_BYTES_MAX)
+    ] = 1024 * 1024
     connections: Annotated[
         int, _unit("connections", "of all clients; capped by the open file limit", ge=1, le=1_000_000)
     ] = 8192
@@ -287,7 +290,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def names_cluster(self) -> bool:
         """Whether the cluster's name was set. If not, a node takes it from its directory or the cluster it joins."""
-        return "cluster.name" in self.origins or self.cluster.name != ClusterSection().name
+        return self.is_set("cluster.name")
 
     def with_value(self, key: str, value: Any, origin: str) -> "NodeConfig":
         """Return a copy in which `origin` has set `key`, such as "cluster.name", to `value`."""
@@ -314,8 +317,20 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         mode: Final = "prefer" if node.tls == "prefer" else "require"
         return Tls(node.tls_cert, node.tls_key, node.tls_ca, mode, node.tls_client_cert, node.tls_version_min)
 
+    def is_set(self, key: str) -> bool:
+        """Return whether the setting `key` was given explicitly."""
+        section, _, name = key.partition(".")
+        return key in self.origins or getattr(getattr(self, section), name) != getattr(SECTIONS[section](), name)
+
+    def explicit_settings(self) -> ClusterSettings | None:
+        """Return the cluster settings that this node overrides; None if it inherits all of them."""
+        return checked_settings(
+            self.replication.consistency_level if self.is_set("replication.consistency_level") else None,
+            self.limits.value_bytes if self.is_set("limits.value_bytes") else None,
+        )
+
     def wire_limits(self) -> Limits:
-        """Return the protocol's size limits, derived from the maximum value size."""
+        """Return the smallest protocol limits that fit the configured value size."""
         value = self.limits.value_bytes
         least = Limits()
         return Limits(

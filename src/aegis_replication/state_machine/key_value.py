@@ -186,6 +186,10 @@ class KeyValueMachine:
         """The counter from which versions are issued. It rises with each command that writes, and with a Lift."""
         return self._revision
 
+    def set_value_limit(self, value_bytes: int) -> None:
+        """Change the value size limit for commands that are not logged yet."""
+        self._limits = KeyValueLimits(self._limits.key_bytes, value_bytes)
+
     def check(self, command: Message) -> None:
         """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
         command.validate(self._limits)

@@ -225,6 +225,11 @@ class AcceptedClient(WatchedProtocol):
 
     # --- requests in ---
 
+    def allow_request_bytes(self, size: int) -> None:
+        """Raise the request size limit. It never falls, because a larger request may be in transit."""
+        self._packet_bytes_max = max(self._packet_bytes_max, size)
+        self._sizes_max = _sizes_by_kind(self._packet_bytes_max)
+
     def data_received(self, data: bytes) -> None:
         """Take the client's handshake, and then hand all whole requests of one read to the node at once."""
         self.has_read = True

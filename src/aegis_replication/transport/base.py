@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import Hello, Request
 from aegis_replication.transport.tls import Certified
@@ -107,3 +108,11 @@ class ReportsOrigin(Protocol):
 
     def set_cluster_origin(self, origin: int) -> None:
         """Report the cluster id to clients, including connected ones; 0: not known yet."""
+
+
+@runtime_checkable
+class ReportsSettings(Protocol):
+    """A ClientPort whose limits can change while it runs."""
+
+    def set_settings(self, settings: ClusterSettings) -> None:
+        """Apply the node's effective settings, and report them to clients, including connected ones."""

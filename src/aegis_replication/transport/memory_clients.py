@@ -4,6 +4,7 @@ import asyncio
 
 import msgspec
 
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol.wire import (
     OK,
     PING,
@@ -13,7 +14,9 @@ from aegis_replication._core.protocol.wire import (
     Request,
     encode_origin_notice,
     encode_reply,
+    encode_settings_notice,
     split_packets,
+    with_settings,
 )
 from aegis_replication.errors import LimitExceeded, Refused, Unavailable
 from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
@@ -56,6 +59,16 @@ class MemoryClientPort:
                 if connection.features & REPORTS_ORIGIN:
                     connection.take(encode_origin_notice(origin))
 
+    def set_settings(self, settings: ClusterSettings) -> None:
+        """Apply the node's effective settings, and report them to clients, including connected ones."""
+        self.own = with_settings(self.own, settings)
+        notice = encode_settings_notice(self.own)
+        for connection in self._connections.values():
+            # The limit only rises here: a client on another thread may have checked a request against the old one.
+            connection.request_bytes_max = max(connection.request_bytes_max, self.own.limits.request_bytes)
+            if connection.features & REPORTS_ORIGIN:
+                connection.take(notice)
+
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
         return IN_PROGRAM
@@ -90,6 +103,7 @@ class MemoryClientConnection:
     __slots__ = (
         "features",
         "hello",
+        "request_bytes_max",
         "_port",
         "_number",
         "_on_replies",
@@ -102,6 +116,7 @@ class MemoryClientConnection:
 
     def __init__(self, client_port: MemoryClientPort, number: int, on_replies: OnReplies, on_lost: OnLost) -> None:
         self.hello = client_port.own
+        self.request_bytes_max = self.hello.limits.request_bytes
         self.features = 0  # of the client's handshake
         self._port = client_port
         self._number = number
@@ -115,8 +130,8 @@ class MemoryClientConnection:
     def send(self, packet: bytes) -> None:
         """Send a request packet, or drop it if the connection is lost. Raises LimitExceeded above the node's limit."""
         size, kind, group, request = REQUEST_START.unpack_from(packet)
-        if size > self.hello.limits.request_bytes:
-            raise LimitExceeded("a request", size, self.hello.limits.request_bytes)
+        if size > self.request_bytes_max:
+            raise LimitExceeded("a request", size, self.request_bytes_max)
         if self._is_closed:
             return
         if kind == PING:

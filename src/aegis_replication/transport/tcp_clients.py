@@ -7,7 +7,14 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication._core.protocol.wire import REPORTS_ORIGIN, Hello, encode_origin_notice
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
+from aegis_replication._core.protocol.wire import (
+    REPORTS_ORIGIN,
+    Hello,
+    encode_origin_notice,
+    encode_settings_notice,
+    with_settings,
+)
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
 from aegis_replication.transport.base import ClientHandler, Origin
 from aegis_replication.transport.handshake import fit_hello
@@ -104,6 +111,16 @@ class TcpClientPort:
                 if connection.features & REPORTS_ORIGIN:
                     connection.reply(encode_origin_notice(origin), 0)
         self.own = msgspec.structs.replace(self.own, origin=origin, features=self.own.features | REPORTS_ORIGIN)
+
+    def set_settings(self, settings: ClusterSettings) -> None:
+        """Apply the node's effective settings, and report them to clients, including connected ones."""
+        self.own = with_settings(self.own, settings)
+        notice = encode_settings_notice(self.own)
+        for connection in self.open_connections:
+            connection.allow_request_bytes(self.own.limits.request_bytes)
+        for connection in [*self.connections.values()]:
+            if connection.features & REPORTS_ORIGIN:
+                connection.reply(notice, 0)
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""

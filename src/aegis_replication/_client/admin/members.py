@@ -16,9 +16,17 @@ from aegis_replication._core.consensus.changes import (
     Replace,
     SetAddress,
 )
+from aegis_replication._core.consensus.cluster_settings import (
+    DEFAULT_SETTINGS,
+    ClusterSettings,
+    DefaultLevel,
+    checked_settings,
+    merged,
+)
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
     AdminRequest,
+    ChangeSettings,
     Jointly,
     MemberList,
     Members,
@@ -180,6 +188,25 @@ class MembersClient:
         if type(on) is not bool:
             raise InvalidArgument(f"on = {on!r}: give True or False")
         return decode_members(await self._administer(SetLease(on), self._deadline(timeout)))
+
+    async def cluster_settings(
+        self,
+        *,
+        consistency_level: DefaultLevel | None = None,
+        value_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> ClusterSettings:
+        """Change the given settings for the whole cluster, and return all settings. Without arguments, only read them.
+
+        * `consistency_level`: the level of calls that name none.
+        * `value_bytes`: the size limit of new values, 1 KiB to 8 MiB. Stored values stay readable.
+
+        A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and
+        ChangeRefused until all members support cluster settings.
+        """
+        changes = checked_settings(consistency_level, value_bytes)
+        reply = await self._administer(ChangeSettings(changes) if changes else Members(), self._deadline(timeout))
+        return merged(decode_members(reply).settings, DEFAULT_SETTINGS)
 
     # --- internals ---
 

@@ -27,6 +27,7 @@ from aegis_replication._client.rpc.calls import (
     unanswered,
 )
 from aegis_replication._client.rpc.links import Connector, Link, Links, ignore_error
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import (
     AegisError,
@@ -65,6 +66,8 @@ class Exchange:
         self.calls: dict[int, Call] = {}  # all that have not ended, by number, the oldest first
         self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # the cluster's default level; "" until a node reports it
+        self._settings_version = 0  # of the cluster settings that `consistency_level` is from
+        self.links.on_settings = self.note_settings
         self.session_prefix = b""  # with which the sessions of this client's user begin, once a node has said it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
@@ -210,6 +213,8 @@ class Exchange:
             if call is None or call.link is not link:
                 if number == wire.ORIGIN_NOTICE:
                     self.links.on_origin_notice(link, body)
+                elif number == wire.SETTINGS_NOTICE:
+                    self.links.on_settings_notice(link, body)
                 continue  # it has ended, or was sent to another node since
             sender = call.sender
             if sender is not None and number == sender.leader_timeout.timed_call:
@@ -294,10 +299,17 @@ class Exchange:
         )
         report: dict[str, Any] = msgspec.msgpack.decode(body)
         if self.links.has(link) and not link.is_unverified:
-            self.consistency_level = report.get("consistency_level", "quorum")
+            self.note_settings(
+                link.connection.hello.settings or ClusterSettings(report.get("consistency_level")), False
+            )
             home = CATALOG_GROUP if self.links.is_sharded else DATA_GROUP
             self.addresses.note_status(report, home, self.links.addresses().values())
         return link, report
+
+    def note_settings(self, settings: ClusterSettings, has_changed: bool) -> None:
+        """Take a node's default level, unless the node lags. A change always counts: it may be a rollback."""
+        if has_changed or settings.version >= self._settings_version:
+            self.consistency_level, self._settings_version = settings.consistency_level or "quorum", settings.version
 
     async def learn_consistency_level(self, timeout: float) -> str:
         """Return the default consistency level from the first node that replies; "quorum" if none does."""

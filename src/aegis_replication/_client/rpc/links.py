@@ -11,6 +11,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._client.rpc.dial_slots import dial_slot
 from aegis_replication._client.rpc.identity import ClusterIdentity
 from aegis_replication._client.rpc.loop_end import AtLoopEnd
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import Refused, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
@@ -40,7 +41,16 @@ class Connector(NamedTuple):
 class Link:
     """One connection to a node, with its keepalive state."""
 
-    __slots__ = ("address", "asked_at", "connection", "heard_at", "is_unverified", "cluster_id", "setup_seconds")
+    __slots__ = (
+        "address",
+        "asked_at",
+        "connection",
+        "heard_at",
+        "is_unverified",
+        "notice",
+        "cluster_id",
+        "setup_seconds",
+    )
 
     def __init__(self, address: str, now: float) -> None:
         self.address = address
@@ -48,6 +58,7 @@ class Link:
         self.heard_at = now  # when the last packet came
         self.asked_at: float | None = None  # when a keepalive was sent; None: not since `heard_at`
         self.cluster_id = 0  # 0: not reported
+        self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
 
@@ -78,6 +89,8 @@ class Links:
     ) -> None:
         self._dialer, self._identity, self._log_in = connector
         self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
+        # Receives a node's settings, and whether they have just changed there.
+        self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
         self._links: dict[str, Link] = {}
         self._attempts: dict[str, dict[asyncio.Task[None], float]] = {}  # by address, each with its start time
         self._at_loop_end: AtLoopEnd | None = None
@@ -151,6 +164,7 @@ class Links:
         link.heard_at = now()
         link.setup_seconds = min(link.heard_at - began, SETUP_SECONDS_MAX)
         self._links[address] = link
+        self._report_settings(link)
         for other in attempts.keys() - {attempt}:
             other.cancel()
 
@@ -188,6 +202,19 @@ class Links:
                 self._verify(link)
             except Refused as error:
                 self.drop(link, str(error))
+
+    def on_settings_notice(self, link: Link, body: bytes) -> None:
+        """Record settings and limits that changed after the handshake."""
+        link.notice = wire.decode_hello(wire.HELLO, body)
+        if self.has(link):  # otherwise `_dial` is about to report them
+            self._report_settings(link)
+
+    def _report_settings(self, link: Link) -> None:
+        """Apply the newest limits of `link`, and pass its node's settings to `on_settings`."""
+        if link.notice is not None:
+            link.connection.hello = link.notice
+        if (settings := link.connection.hello.settings) and not link.is_unverified:
+            self.on_settings(settings, link.notice is not None)
 
     def travel_seconds(self, address: str) -> float:
         """Return the network latency to allow for `address`: a round trip, plus handshakes if not connected."""

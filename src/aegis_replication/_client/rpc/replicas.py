@@ -148,6 +148,8 @@ class Replicas:
                 waiting[1].set_result((status, body))
             elif number == wire.ORIGIN_NOTICE:
                 self.links.on_origin_notice(link, body)
+            elif number == wire.SETTINGS_NOTICE:
+                self.links.on_settings_notice(link, body)
 
     def _on_lost(self, link: Link, reason: str) -> None:
         """Fail the reads that wait for an answer by a connection that has ended."""

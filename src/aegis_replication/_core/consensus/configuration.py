@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, PeerInfo, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
@@ -54,6 +55,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     access: bytes = b""  # of the home group: the encoded access rules; b"": there are no users
     needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
     removed: tuple[NodeId, ...] = ()  # former members that only an admin may add again; oldest first
+    settings: ClusterSettings | None = None  # of the home group, from FORMAT_COORDINATION on
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -97,6 +99,7 @@ def make_configuration(
     origin: int = 0,
     access: bytes = b"",
     removed: Iterable[NodeId] = (),
+    settings: ClusterSettings | None = None,
 ) -> Configuration:
     """Make a configuration in canonical order, so that every node which is given the same members makes equal bytes."""
     return Configuration(
@@ -113,6 +116,7 @@ def make_configuration(
         origin,
         access=access,
         removed=tuple(removed),
+        settings=settings,
     )
 
 

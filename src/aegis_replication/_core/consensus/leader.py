@@ -11,6 +11,7 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings, updated
 from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
 from aegis_replication._core.consensus.contact import Contact
 from aegis_replication._core.consensus.leadership_transfer import (
@@ -37,7 +38,7 @@ from aegis_replication._core.consensus.replication import Replication
 from aegis_replication._core.consensus.role import Handler, Role
 from aegis_replication._core.consensus.transition import LEADER, Transition, to_follower
 from aegis_replication.errors import ChangePending, ChangeRefused, Overloaded
-from aegis_replication.log import Entry, Kind
+from aegis_replication.log import FORMAT_COORDINATION, Entry, Kind
 
 NO_OP, CONFIGURATION = int(Kind.NO_OP), int(Kind.CONFIGURATION)
 
@@ -146,6 +147,21 @@ class Leader(Role):
         if configuration.lease_ms == lease_ms:
             return None
         return self._append(msgspec.structs.replace(configuration, lease_ms=lease_ms))
+
+    def change_settings(self, changes: ClusterSettings) -> Entry | None:
+        """Append a configuration with changed cluster settings; None if they are in effect already."""
+        self._check_change()
+        configuration = self.state.configuration
+        if configuration.format < FORMAT_COORDINATION:
+            error = ChangePending if self.membership.next_step() else ChangeRefused
+            raise error(
+                f"cluster settings need format {FORMAT_COORDINATION}, and the cluster writes {configuration.format}: "
+                "upgrade and start all members first (see aegis status)"
+            )
+        settings = updated(configuration.settings, changes)
+        if settings is configuration.settings:
+            return None
+        return self._append(msgspec.structs.replace(configuration, settings=settings))
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
         """Append a configuration with the access rules that `change` makes of the present ones, if they differ."""

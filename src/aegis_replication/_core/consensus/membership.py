@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.changes import (
     MemberChange,
@@ -11,12 +13,14 @@ from aegis_replication._core.consensus.changes import (
     promote_learner,
     raise_format,
 )
+from aegis_replication._core.consensus.cluster_settings import adopted
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, WouldLoseQuorum
+from aegis_replication.log import FORMAT_COORDINATION
 
 
 class Membership:
@@ -91,7 +95,7 @@ class Membership:
         """Return the next automatic configuration change, or None if none is due or allowed yet.
 
         In order of priority: leave a committed joint configuration, record the members' peer info, raise the format
-        once all members support it, and promote a learner that is marked for promotion and has caught up.
+        once all members support it, adopt the voters' settings, and promote a marked learner that has caught up.
         """
         state = self._state
         now, committed = state.configuration, state.log.committed
@@ -105,6 +109,11 @@ class Membership:
         newer = raise_format(now, state.peer_infos)
         if newer is not now:
             return newer
+        explicit = [each.settings for node, each in state.peer_infos.items() if each.settings and node in now.voters]
+        if explicit and now.format >= FORMAT_COORDINATION:
+            settings = adopted(now.settings, explicit, len(now.voters))
+            if settings is not now.settings:
+                return replace(now, settings=settings)
         for node in now.promotions:
             progress = self._progress.get(node)
             if progress is not None and progress.has_caught_up:

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
 CHECKS_ACCESS: Final = 1 << 5
@@ -30,6 +31,7 @@ class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     client_address: str = ""  # where its clients connect; "": nowhere
     is_sharded: bool = False  # whether its cluster has a catalog and shards
     sharding: str = ""  # the settings with which it would bootstrap shards, see Sharding.describe; "": none
+    settings: ClusterSettings | None = None  # those that it was explicitly started with
 
 
 class Cause(Enum):

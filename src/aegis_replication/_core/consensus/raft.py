@@ -12,6 +12,7 @@ from aegis_replication._core.consensus import compaction, voting
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.candidate import Candidate, PreCandidate
 from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.follower import Follower
@@ -173,6 +174,10 @@ class Raft(ReplicaView):
     def set_lease(self, lease_ms: int) -> Entry | None:
         """Set the lease to `lease_ms` (0: off). Returns None if unchanged. Raises NotLeader or ChangePending."""
         return self._leader_role().set_lease(lease_ms)
+
+    def change_settings(self, changes: ClusterSettings) -> Entry | None:
+        """Change the cluster settings. Returns None if unchanged. Raises NotLeader, ChangePending or ChangeRefused."""
+        return self._leader_role().change_settings(changes)
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
         """Replace the access rules by what `change` makes of them. Raises NotLeader, ChangePending, ChangeRefused."""

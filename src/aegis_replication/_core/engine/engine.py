@@ -40,6 +40,7 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stamps import SteadyWallClock
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.state_machine.key_value import KeyValueMachine
 
 if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
@@ -60,6 +61,7 @@ class ReplicationEngine:
         "_random",
         "_refusers",
         "_told",
+        "_value_bytes",
         "_wall_clock",
         "addresses",
         "founding",
@@ -83,6 +85,7 @@ class ReplicationEngine:
         self.addresses: dict[NodeId, str] = {}
         self.founding = _bootstrap_guard(node, groups, now_ms)
         self._random = random
+        self._value_bytes: int | None = None  # None: each machine keeps the limit that it was made with
         self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
         self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
@@ -125,6 +128,7 @@ class ReplicationEngine:
 
     def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Bootstrap | None) -> Replica:
         """Return a new replica of `group` on this node."""
+        self._limit_values(spec.machine)
         return self._replica_type(group)(
             self.node,
             group,
@@ -135,6 +139,19 @@ class ReplicationEngine:
             pace=self._pace,
             founding=founding,
         )
+
+    def set_value_limit(self, value_bytes: int | None) -> None:
+        """Set the value size limit of all key-value replicas, including those that are opened later."""
+        self._value_bytes = value_bytes
+        for replica in self.replicas.values():
+            self._limit_values(replica.machine)
+
+    def _limit_values(self, machine: object) -> None:
+        """Apply the value size limit, if one was set, to the key-value machine that `machine` wraps."""
+        while self._value_bytes and machine is not None:
+            if isinstance(machine, KeyValueMachine):
+                machine.set_value_limit(self._value_bytes)
+            machine = getattr(machine, "inner", None)
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""

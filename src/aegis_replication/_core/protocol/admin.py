@@ -14,6 +14,7 @@ from aegis_replication._core.consensus.changes import (
     Replace,
     SetAddress,
 )
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -50,7 +51,13 @@ class SetLease(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="leas
     is_on: bool
 
 
-AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease
+class ChangeSettings(msgspec.Struct, frozen=True, array_like=True, tag="settings"):
+    """Change the cluster settings that `changes` sets."""
+
+    changes: ClusterSettings
+
+
+AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease | ChangeSettings
 
 
 class MemberRow(msgspec.Struct, frozen=True):
@@ -86,6 +93,7 @@ class MemberList(msgspec.Struct, frozen=True):
     members: tuple[MemberRow, ...]
     lease_ms: int = 0  # for how long voters that heard the leader elect nobody else; 0: leases are off
     format: int = 1  # of the log and snapshots; rises by itself when all members know the next one
+    settings: ClusterSettings | None = None  # None: no cluster setting was ever set
 
     def find(self, node: NodeId) -> MemberRow | None:
         """Return the row of `node`, or None if it isn't a member."""

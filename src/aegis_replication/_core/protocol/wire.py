@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     COMPARES_STATES,
     AppendEntries,
@@ -32,6 +33,7 @@ from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
 from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
 
 PROTOCOL_LOWEST: Final = 1
 PROTOCOL_SHARDED: Final = 2  # the lowest that nodes of a sharded cluster speak, so that older programs stop at once
@@ -139,8 +141,9 @@ FEATURES: Final = (
 """The bits that this program sets in `Hello.features`."""
 
 REPORTS_ORIGIN: Final = 1 << 7
-"""From a client: it accepts a cluster id notice. From a client port: `origin` 0 means "in no cluster yet"."""
+"""From a client: it accepts the notices below. From a client port: `origin` 0 means "in no cluster yet"."""
 ORIGIN_NOTICE: Final = 2**64 - 2  # the request number of the unrequested reply in which a node reports its origin
+SETTINGS_NOTICE: Final = 2**64 - 3  # likewise for changed settings; the body is the node's new handshake
 
 
 # `Hello.refusal_code`, by which the refused program may decide. The text beside it is for people.
@@ -163,6 +166,21 @@ class Limits(msgspec.Struct, frozen=True, array_like=True):
     request_bytes: int = 2 * 1024 * 1024  # a client's packet, which may hold a batch of writes
     frame_bytes: int = 4 * 1024 * 1024  # an entry
     packet_bytes: int = 8 * 1024 * 1024  # a peer's packet, with several entries or a chunk of a snapshot
+
+
+def limits_for(value_bytes: int | None) -> Limits:
+    """Return the limits of a node with this value size limit; None means the default.
+
+    Entries and packets always fit the largest possible value, which a leader may have accepted under another limit.
+    """
+    default = Limits()
+    value_bytes = value_bytes or default.value_bytes
+    return Limits(
+        value_bytes=value_bytes,
+        request_bytes=max(default.request_bytes, 2 * value_bytes),
+        frame_bytes=4 * VALUE_BYTES_HIGHEST,
+        packet_bytes=6 * VALUE_BYTES_HIGHEST,
+    )
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -196,6 +214,7 @@ class Hello(msgspec.Struct, frozen=True):
     python: str = ""
     is_sharded: bool = False
     sharding: str = ""
+    settings: ClusterSettings | None = None  # to peers: the explicit ones; to clients: those in effect
 
 
 _HELLO_ENCODER = msgspec.msgpack.Encoder()
@@ -250,6 +269,16 @@ def with_peer_info(own: Hello, introduction: PeerInfo) -> Hello:
 def encode_origin_notice(origin: int) -> bytes:
     """Return the packet that reports the cluster id to a client that connected before the node knew it."""
     return encode_reply(ORIGIN_NOTICE, OK, origin.to_bytes(8, "little"))
+
+
+def with_settings(own: Hello, settings: ClusterSettings) -> Hello:
+    """Return a client port's handshake with these settings and the limits that follow from them."""
+    return msgspec.structs.replace(own, settings=settings, limits=limits_for(settings.value_bytes))
+
+
+def encode_settings_notice(own: Hello) -> bytes:
+    """Return the packet that sends a connected client the node's changed handshake."""
+    return encode_reply(SETTINGS_NOTICE, OK, MAGIC + _HELLO_ENCODER.encode(own))
 
 
 def read_peer_info(hello: Hello) -> PeerInfo:

@@ -9,6 +9,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
     AdminRequest,
+    ChangeSettings,
     Jointly,
     MemberList,
     MemberRow,
@@ -74,6 +75,8 @@ class Administration:
                 return
         elif isinstance(request, SetLease):
             entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
+        elif isinstance(request, ChangeSettings):
+            entry = raft.change_settings(request.changes)
         elif isinstance(request, Jointly):
             entry = raft.propose_change(request.change, joint=True)
         elif not isinstance(request, Members):
@@ -133,6 +136,7 @@ class Administration:
             pending=role.membership.change_refusal(),
             lease_ms=configuration.lease_ms,
             format=configuration.format,
+            settings=configuration.settings,
             members=tuple(self._row(node, configuration, role) for node in sorted(configuration.members)),
         )
 

@@ -87,4 +87,6 @@ def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
 
 def shard_peer_info(introduction: PeerInfo) -> PeerInfo:
     """Return the peer info passed to shards. The catalog chooses their leaders, so only priority 0 matters."""
-    return replace(introduction, peer_address="", configuration=NOTHING, priority=min(introduction.priority, 1))
+    return replace(
+        introduction, peer_address="", configuration=NOTHING, settings=None, priority=min(introduction.priority, 1)
+    )

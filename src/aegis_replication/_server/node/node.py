@@ -37,6 +37,7 @@ from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.log_work import LogWork
 from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
+from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication._server.node.startup import (
     NodeOptions,
@@ -99,6 +100,7 @@ class Node:
         # Made by `start`.
         self.engine: ReplicationEngine
         self.guard: Guard
+        self._settings: NodeSettings
         self._loop: asyncio.AbstractEventLoop
         self._turn: Turn
         self._host: TurnHost
@@ -157,6 +159,7 @@ class Node:
         elif self.options.shards.given:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
         self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
+        self._settings = NodeSettings(self.options, self.engine, self.client_ports)
         self._host = TurnHost(
             self.engine,
             peers=self.peer_transport,
@@ -427,7 +430,9 @@ class Node:
             self._iterations_to_skip = self.options.transport_iterations
 
     def _follow_rules(self) -> None:
-        """Enforce the newest access rules. A read that waits for this node to catch up must pass these, too."""
+        """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
+        if self._settings.replicated is not self._settings.configurations.current.settings:
+            self._settings.apply()
         if self.guard.follow_rules():
             self._turn.send_back("the access rules have changed: ask again")
 
@@ -520,7 +525,7 @@ class Node:
 
     def status(self) -> dict[str, Any]:
         """Return the status of a started node as plain values."""
-        return node_status(
+        status = node_status(
             self.options,
             self.engine,
             self.storage,
@@ -535,3 +540,4 @@ class Node:
                 "elections": self.news.all_elections,
             },
         )
+        return status | self._settings.status()

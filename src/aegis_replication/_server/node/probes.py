@@ -184,7 +184,6 @@ def node_status(
         "client_address": options.introduction.client_address,
         "peer_address": options.introduction.peer_address,
         "refused_by": dict(refused_by),
-        "consistency_level": options.consistency_level,
         **({} if engine.objects is None else {"objects": engine.objects.status()}),
         **counts,
     }

@@ -9,6 +9,7 @@ import msgspec
 
 from aegis_replication._base.clock import now_ms
 from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
@@ -37,7 +38,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     listening_seconds: float = 0.0  # how long a sole initial voter waits for calls from an earlier cluster
     transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
-    consistency_level: str = "quorum"  # for clients that name none
+    consistency_level: DefaultLevel | None = None  # unlike `introduction.settings`, never adopted by the cluster
     founding_refusal: str = ""  # the error for an initial voter without data; "" if it may bootstrap
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say

@@ -73,6 +73,7 @@ def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
         "disk_full": disk.get("full", ""),
         "filesystem": disk.get("filesystem"),
         "loop": node.get("loop"),
+        "settings": node.get("settings", {}),
         "uptime_s": node.get("uptime_s"),
         "version": node.get("version"),
         "python": node.get("python"),

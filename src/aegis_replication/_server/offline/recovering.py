@@ -140,6 +140,7 @@ def recover_alone(
             format=old.format,
             access=old.access,
             removed=old.removed,
+            settings=old.settings,
             origin=identity.incarnation,  # from now on the logs of lost voters count as those of another cluster
         ).requiring_lift()
         term = found.hard_state.term + 1  # later than any that this node has seen

@@ -152,6 +152,7 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
         format=old.format,
         access=old.access,
         removed=old.removed,
+        settings=old.settings,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
     ).requiring_lift()
     return msgspec.structs.replace(

@@ -1,0 +1,60 @@
+"""A node's effective settings: its explicit ones, then the cluster's, then the defaults."""
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from aegis_replication._core.consensus.cluster_settings import DEFAULT_SETTINGS, SETTING_NAMES, ClusterSettings, merged
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._server.node.startup import NodeOptions
+from aegis_replication.transport.base import ClientPort, ReportsSettings
+
+log = logging.getLogger("aegis.node")
+
+
+class NodeSettings:
+    """Applies the settings to a node's machines and client ports. Like members, they take effect when appended."""
+
+    __slots__ = ("_effective", "_engine", "_explicit", "_options", "_ports", "configurations", "replicated")
+
+    def __init__(self, options: NodeOptions, engine: ReplicationEngine, ports: Sequence[ClientPort]) -> None:
+        self._options, self._engine = options, engine
+        self._ports = [port for port in ports if isinstance(port, ReportsSettings)]
+        self._explicit = merged(options.introduction.settings, ClusterSettings(options.consistency_level))
+        self._effective = DEFAULT_SETTINGS
+        self.configurations = engine.home.raft.configurations
+        self.replicated: ClusterSettings | None = None  # the cluster's settings at the last `apply`
+        self.apply()
+
+    def apply(self) -> None:
+        """Apply the settings of the current configuration."""
+        self.replicated = self.configurations.current.settings
+        before, now = self._effective, merged(self._explicit, self.replicated, DEFAULT_SETTINGS)
+        if now == before:
+            return
+        self._effective = now
+        if now.value_bytes != before.value_bytes:
+            self._engine.set_value_limit(now.value_bytes)
+        for port in self._ports:
+            port.set_settings(now)
+        log.info(
+            "node=%s: uses consistency_level = %s, value_bytes = %s",
+            self._engine.node,
+            now.consistency_level,
+            now.value_bytes,
+        )
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of the node's status that describe its settings and the cluster's."""
+        config, cluster = self._options.config, merged(self.replicated, DEFAULT_SETTINGS)
+        return {
+            "consistency_level": self._effective.consistency_level,
+            "cluster_settings": {name: getattr(cluster, name) for name in SETTING_NAMES},
+            "explicit_settings": {name: value for name in SETTING_NAMES if (value := getattr(self._explicit, name))},
+            "settings": {
+                **{name: getattr(self._effective, name) for name in SETTING_NAMES},
+                "election_timeout_min": config.election_timeout_min_ms,
+                "election_timeout_max": config.election_timeout_max_ms,
+                "heartbeat_interval": config.heartbeat_interval_ms,
+            },
+        }
