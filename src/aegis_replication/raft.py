@@ -29,9 +29,11 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.assembly import MachineLike, StorageLike
-from aegis_replication._server.embedded import EmbeddedNode, raise_failure
+from aegis_replication._server.embedded import Addresses, EmbeddedNode, raise_failure
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.opening import embedded_node
+from aegis_replication.config.settings import NodeConfig
 from aegis_replication.errors import (
     AegisError,
     DeadlineExceeded,
@@ -90,31 +92,36 @@ class RaftNode:
     `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP, or with
     `transport="grpc"` over gRPC. Without `state_machine` the node replicates keys and values.
 
+    `config` may also be the result of `load_config`, which then supplies the omitted arguments, as in `open`.
+
     A stopped node can be restarted on the same storage. If the node fails, for example after a disk error, calls raise
     NodeFailed immediately, and so does `async with`.
     """
 
     def __init__(
         self,
-        config: RaftConfig,
+        config: RaftConfig | NodeConfig,
         storage: StorageLike = None,
         *,
         transport: PeerTransport | TransportKind | None = None,
         state_machine: MachineLike = None,
-        cluster: str = "aegis",
+        cluster: str | None = None,
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        self.config = config
-        self._member = EmbeddedNode(
-            config,
-            storage,
-            cluster=cluster,
-            state_machine=state_machine,
-            transport=transport,
-            tls=tls,
-            insecure=insecure,
-        )
+        shared: dict[str, Any] = {
+            "state_machine": state_machine,
+            "transport": transport,
+            "tls": tls,
+            "insecure": insecure,
+        }
+        if isinstance(config, NodeConfig):
+            self._member = embedded_node(
+                storage, config, addresses=Addresses(), raft={}, cluster=cluster, allows_shards=False, **shared
+            )
+        else:
+            self._member = EmbeddedNode(config, storage, cluster="aegis" if cluster is None else cluster, **shared)
+        self.config = self._member.raft
         self._connection: ClientConnection | None = None
         self._waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._next_number = 1

@@ -133,8 +133,7 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
     """
     config.raft_config()
     credentials = load_credentials(config.tls(), config.node_id)
-    rescue_file = config.node.rescue_token_file
-    rescue_digest = digest_of(read_token(rescue_file, "node.rescue_token_file").encode()) if rescue_file else b""
+    rescue_digest = read_rescue_digest(config)
     if config.node.http:
         with _importing_http("node.http", config.node.http):
             import_module("aegis_replication._server.http.metrics")
@@ -147,6 +146,12 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
     elif config.cluster.peers:
         config.shard_settings().check_founding(len(config.peers) + 1)
     return credentials, rescue_digest
+
+
+def read_rescue_digest(config: NodeConfig) -> bytes:
+    """Return the digest of the rescue token; b"" if there is none. Raises ConfigError for an unusable file."""
+    path = config.node.rescue_token_file
+    return digest_of(read_token(path, "node.rescue_token_file").encode()) if path else b""
 
 
 def bootstrap_refusal(config: NodeConfig) -> str:

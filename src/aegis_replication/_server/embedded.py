@@ -14,9 +14,12 @@ import msgspec
 from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
 from aegis_replication._client.rpc.local_ports import LocalPort
+from aegis_replication._client.rpc.tokens import Login, read_token
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.assembly import (
+    PEER_QUEUE_BYTES,
     AdminPort,
     MachineLike,
     StorageLike,
@@ -24,17 +27,22 @@ from aegis_replication._server.assembly import (
     make_peer_info,
     open_storage,
     port_makers,
+    read_rescue_digest,
     serve_health,
 )
+from aegis_replication._server.joining import join
 from aegis_replication._server.node import Node, NodeOptions
+from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.startup import close_machines
+from aegis_replication.config.remembered import remember_address
+from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage
-from aegis_replication.storage.directory import has_identity
+from aegis_replication.storage.directory import has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.base import ClientPort, PeerTransport
@@ -86,6 +94,9 @@ class EmbeddedNode:
     clients of other programs, and `http` one for probes and monitoring. That one answers until `stop`, also when the
     node has failed. `state_machine` is recreated at each start, so give a class rather than an instance. With
     `shards=None` the caller can only use a single group, and a sharded directory is refused.
+
+    `config` supplies the settings that have no argument here, such as `cluster.join` and the connection limits. A node
+    that joins by `cluster.join` takes the name of that cluster if `cluster` is empty.
     """
 
     def __init__(
@@ -105,10 +116,15 @@ class EmbeddedNode:
         joins: bool = False,
         shards: ShardSettings | None = None,
         random: Random | None = None,
+        settings: ClusterSettings | None = None,
+        config: NodeConfig | None = None,
+        bootstrap_refusal: str = "",
     ) -> None:
         self.raft, self.cluster = raft, cluster
         self._addresses = addresses or Addresses()
         self._joins = joins
+        self._settings, self._config = settings, config or NodeConfig()
+        self._bootstrap_refusal, self._tls, self._insecure = bootstrap_refusal, tls, insecure
         self._shards = shards or ShardSettings()
         self._is_one_group = shards is None or state_machine is not None
         if self._shards.given and state_machine is not None:
@@ -189,8 +205,9 @@ class EmbeddedNode:
             raise ConfigError(f"node {self.id} runs already: stop it first")
         if self in _started:  # it has failed
             await uninterrupted(self._stop())
+        is_sharded = await self._ask_cluster() if self._config.cluster.join else bool(self._shards.given)
         machine = _machine(self._state_machine)
-        storage = self._kept or self._open_storage()
+        storage = self._kept or self._open_storage(is_sharded)
         if isinstance(storage, MemoryStorage):
             self._kept = storage
         port: Port | None = None  # bound first: the peer info needs the port that the system chooses
@@ -204,6 +221,9 @@ class EmbeddedNode:
                 self.http_port = make_http_port(node, self._http, credentials=self.credentials)
                 await self.http_port.start()
             await node.start()
+            self._remember_address()
+            if self._config.cluster.join:
+                await self._join(node)
         except BaseException:
             await uninterrupted(self._undo_start(node, port, storage, machine))
             raise
@@ -218,9 +238,42 @@ class EmbeddedNode:
                 f"peers: the directory of {self.id} knows {', '.join(sorted(others))} as members too, and nothing says "
                 "how they are reached: name all members, as at the first start"
             )
+        if self._config.node.rescue_token_file:
+            log.warning("node=%s: node.rescue_token_file grants admin rights: remove it after the rescue", self.id)
         if self._exposed:
             log.warning("node=%s: insecure: %s: anybody who can connect can read and write all", self.id, self._exposed)
         return node
+
+    @property
+    def _directory(self) -> str:
+        """The node's data directory; "" for other storage."""
+        given = self._storage
+        return os.fspath(given) if isinstance(given, str | os.PathLike) and given != "memory" else ""
+
+    async def _ask_cluster(self) -> bool:
+        """Take the name of the cluster to join, and return whether new storage must be sharded."""
+        if self._kept or (self._directory and has_identity(self._directory)):
+            return False
+        hello = await greet_cluster(self.id, self.cluster, self._config.cluster.join, self.credentials, self.kind)
+        if hello.is_sharded and self._is_one_group:
+            raise ConfigError(f"the cluster {hello.cluster!r} has shards: join it with open(), without state_machine")
+        self.cluster = hello.cluster
+        return hello.is_sharded
+
+    async def _join(self, node: Node) -> None:
+        """Wait until the cluster has added `node`. Raises NodeFailed if the node fails first."""
+        own, addresses = self._config.node, self._config.cluster.join
+        token = own.join_token_file and read_token(own.join_token_file, "node.join_token_file")
+        login = Login(token, self._tls, insecure=self._insecure)
+        await join(node, addresses, as_voter=not own.learner, tls=self._tls, kind=self.kind, login=login)
+        if node.failure is not None:
+            raise _node_failed(self.id, node.failure)
+
+    def _remember_address(self) -> None:
+        """Store a peer address that came from the configuration, which may omit it at the next start."""
+        config = self._config
+        if self._directory == config.node.data and self.raft.addresses.get(self.id) == config.peer_advertise:
+            remember_address(config)
 
     async def _undo_start(self, node: Node | None, port: Port | None, storage: Storage, machine: Machine) -> None:
         """Release what a failed or cancelled start has opened."""
@@ -232,12 +285,14 @@ class EmbeddedNode:
         close_machines([machine])
         await self._stop_http()
 
-    def _open_storage(self) -> Storage:
+    def _open_storage(self, is_sharded: bool) -> Storage:
         """Open the node's storage, or make it. Raises ConfigError if the settings about shards don't fit it."""
         given = self._storage
+        if self._bootstrap_refusal and not (self._directory and holds_data(self._directory)):
+            raise ConfigError(self._bootstrap_refusal)
         if not (self._joins or (isinstance(given, str | os.PathLike) and has_identity(given))):
             self._shards.check_founding(len(self.raft.voters))
-        storage = open_storage(given, self.cluster, self.id, joins=self._joins, is_sharded=bool(self._shards.given))
+        storage = open_storage(given, self.cluster, self.id, joins=self._joins, is_sharded=is_sharded)
         if storage.identity.is_sharded and self._is_one_group:
             storage.close()
             raise ConfigError(
@@ -275,14 +330,24 @@ class EmbeddedNode:
         raft = self.raft
         client_address, peer_address = self._advertised(0 if port is None else port.number)
         introduction = make_peer_info(
-            raft, storage, machine, self._shards, client_address=client_address, peer_address=peer_address
+            raft,
+            storage,
+            machine,
+            self._shards,
+            client_address=client_address,
+            peer_address=peer_address,
+            settings=self._settings,
         )
-        own = wire.own_hello(self.cluster, self.id, introduction, wire.Limits())
+        own = wire.own_hello(self.cluster, self.id, introduction, wire.limits_for(None))
         local_port = MemoryClientPort(own)
         self.local_ports[self.id] = LocalPort(local_port, asyncio.get_running_loop())
         client_ports: list[ClientPort] = [local_port]
         if port is not None:
-            limits = port_limits(raft.max_uncommitted_bytes)
+            limits = port_limits(
+                raft.max_uncommitted_bytes,
+                connections=self._config.limits.connections,
+                connections_per_address=self._config.limits.connections_per_address,
+            )
             client_ports.append(self._make_clients(own, listen=port, limits=limits, credentials=self.credentials))
         return Node(
             NodeOptions(
@@ -291,6 +356,8 @@ class EmbeddedNode:
                 introduction=introduction,
                 listening_seconds=called_within(self._peer_listen) if self._peer_listen else 0.0,
                 transport_iterations=ITERATIONS[self.kind],
+                founding_refusal=self._bootstrap_refusal,
+                rescue_digest=read_rescue_digest(self._config),
                 checks_peers=self.checks_peers,
                 shards=self._shards,
             ),
@@ -319,7 +386,12 @@ class EmbeddedNode:
                 f"as {{{missing[0]!r}: '127.0.0.1:7101', ...}}; or ids alone for nodes in this program"
             )
         return self._make_peers(
-            own, raft.addresses, listen=self._peer_listen, random=Random(), credentials=self.credentials
+            own,
+            raft.addresses,
+            listen=self._peer_listen,
+            random=Random(),
+            queue_bytes=PEER_QUEUE_BYTES,
+            credentials=self.credentials,
         )
 
     @property

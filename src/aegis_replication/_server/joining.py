@@ -40,7 +40,7 @@ async def join(
     kind: TransportKind = "tcp",
     login: Login | None = None,
 ) -> None:
-    """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it is a member.
+    """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it has joined or failed.
 
     The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
     catalog has enough voters. A node that was removed waits until an operator adds it again.
@@ -63,9 +63,11 @@ async def join(
             "ask to be added again: run `aegis node add %s=%s`, or start it with an empty directory",
             *(node.id, node.id, node.options.introduction.peer_address),
         )
-        while not _is_member(node):
+        while not (_is_member(node) or node.failure):
             await _wait_member(node, REFUSED_PAUSE_SECONDS)
     while not _is_member(node):
+        if node.failure:
+            return
         pause = PAUSE_SECONDS
         try:
             dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))

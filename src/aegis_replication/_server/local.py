@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Final, Self, Unpack
 
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.ids import node_id as make_node_id
@@ -20,6 +20,7 @@ from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.consensus.cluster_settings import DefaultLevel, checked_settings
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.assembly import MachineLike
@@ -30,6 +31,8 @@ from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication._server.offline.restoring import restore as restore_backup
+from aegis_replication._server.opening import ConfigLike, embedded_node
+from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
@@ -46,26 +49,30 @@ START_SECONDS: Final = 60.0  # for the first election; even a machine that is sh
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
-    node_id: int | str = "n1",
+    config: ConfigLike = None,
+    node_id: int | str | None = None,
     peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
     listen: str = "",
     advertise: str = "",
     peer_listen: str = "",
     peer_advertise: str = "",
     http: str = "",
-    cluster: str = "aegis",
+    cluster: str | None = None,
     state_machine: MachineLike = None,
     own_thread: bool = False,
-    transport: TransportKind = "tcp",
+    transport: TransportKind | None = None,
     tls: Tls | None = None,
     token: str = "",
     insecure: bool = False,
+    join: str | Iterable[str] = (),
     joins: bool = False,
     shards: int | Sharding | None = None,
     host: str = "",
     zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
-    **raft: Any,
+    consistency_level: DefaultLevel | None = None,
+    value_bytes: int | None = None,
+    **raft: Unpack[RaftOptions],
 ) -> "Database":
     """Return a database inside this program: a node, and the client that is connected to it.
 
@@ -75,14 +82,19 @@ def open(
     Without `path` it lives in memory, for as long as the block. With `path`, everything acknowledged is on disk in that
     directory, and there again at the next start. Only one process at a time can use a directory.
 
+    `config` is the configuration file of `aegis node start`, or the result of `load_config`. It supplies all omitted
+    arguments, including `path`. Its settings for logging and the event loop are left to your program.
+
     Alone, the node needs no ports. To make it one of several:
 
-    * `node_id`: the node's name in its cluster; a number becomes text.
+    * `node_id`: the node's name in its cluster, "n1" by default; a number becomes text.
     * `peers`: all nodes of the cluster, this one included, each with the "host:port" where the others connect, such as
       `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and
       are asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
     * `listen`: the "host:port" where clients from elsewhere connect. Needed if `peers` have addresses.
-    * `cluster`: the cluster's name. Nodes and clients of another one are refused.
+    * `cluster`: the cluster's name. Nodes and clients of another one are refused. The default is the name in the
+      directory or that of the cluster at `join`, and "aegis" for a new cluster.
+    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node is a member.
     * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
       `replace_node`). `peers` needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
@@ -108,33 +120,33 @@ def open(
     * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
       longer than an election timeout (150 ms) makes another node the leader.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
+    * `consistency_level`, `value_bytes`: this node's default level and value size limit. Without them, it follows the
+      cluster's (see `cluster_settings`).
     * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
     Raises ConfigError for settings that can't work; starting the database raises StorageError if the directory can't be
     used.
     """
-    name = make_node_id(node_id)
-    config = RaftConfig(node_id=name, peers=peers, **raft)
-    if config.addresses and config.peers and not listen:
-        raise ConfigError(
-            "listen is missing: beside peers on the network, say at which 'host:port' clients connect here"
-        )
-    is_alone = not config.peers
-    member = EmbeddedNode(
-        config,
+    member = embedded_node(
         path,
+        config,
+        addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
+        raft=raft,
+        node_id=node_id,
+        peers=peers,
+        http=http,
         cluster=cluster,
         state_machine=state_machine,
-        network=MemoryNetwork() if is_alone else None,
-        local_ports=LocalPorts() if is_alone else None,
-        addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
-        http=http,
         transport=transport,
         tls=tls,
         insecure=insecure,
+        join=join,
         joins=joins,
-        shards=shard_arguments(shards, host, zone),
+        shards=shards,
+        host=host,
+        zone=zone,
+        settings=checked_settings(consistency_level, value_bytes),
     )
     return Database(member, own_thread=own_thread, timeout=timeout, token=token)
 
@@ -151,10 +163,10 @@ async def restore(
     """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
 
         await aegis.restore("orders.backup", "restored", cluster="orders-2")
-        async with aegis.open("restored", cluster="orders-2") as db:
+        async with aegis.open("restored") as db:
             print(await db.count())
 
-    The directory is the first node of a new cluster, which other nodes can join. Open it with the same `cluster` and
+    The directory is the first node of a new cluster, which other nodes can join. Open it with the same
     `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
     are gone permanently, `same_cluster=True` allows the old name.
 
@@ -351,6 +363,7 @@ class LocalCluster:
     * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
       h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
+    * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
@@ -364,7 +377,9 @@ class LocalCluster:
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
-        **raft: Any,
+        consistency_level: DefaultLevel | None = None,
+        value_bytes: int | None = None,
+        **raft: Unpack[RaftOptions],
     ) -> None:
         if size not in range(1, SIZE_MAX + 1):
             raise InvalidArgument(f"size = {size!r}: give 1 to {SIZE_MAX} nodes, such as 3")
@@ -372,6 +387,7 @@ class LocalCluster:
         self._lifecycle = LifecycleLock()
         self._network = MemoryNetwork()
         self._local_ports = LocalPorts()
+        self._settings = checked_settings(consistency_level, value_bytes)
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
         self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
         self._directory, self._state_machine, self._raft = directory, state_machine, raft
@@ -397,6 +413,7 @@ class LocalCluster:
             joins=name not in self._initial_voters,
             shards=shard_arguments(shards, f"h{number}", ""),
             random=Random(self._random.getrandbits(64)),
+            settings=self._settings if name in self._initial_voters else None,
         )
         return name
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication.config.loading import load_config
-from aegis_replication.config.settings import DEFAULT, NodeConfig
+from aegis_replication.config.settings import NodeConfig
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import has_identity, read_identity, storage_errors
 from aegis_replication.storage.files import RealFiles
@@ -25,9 +25,22 @@ _KEYS: Final = ("node.peer_listen", "node.peer_advertise")
 def load_node_config(path: str | Path | None, flags: Mapping[str, Any]) -> NodeConfig:
     """Return the result of `load_config`, with omitted names and peer addresses taken from the data directory."""
     config = with_stored_names(load_config(path, flags=flags))
-    if any(config.origin(key) != DEFAULT for key in _KEYS) or config.node_id in [p.id for p in config.cluster.peers]:
+    if _has_peer_address(config):
         return config
     return with_stored_names(load_config(path, flags={**flags, **_read(config.node.data)}))
+
+
+def with_stored_address(config: NodeConfig) -> NodeConfig:
+    """Return `config` with the peer address, if omitted, taken from the data directory."""
+    if not _has_peer_address(config):
+        for key, address in _read(config.node.data).items():
+            config = config.with_value(key, address, f"directory {config.node.data}")
+    return config
+
+
+def _has_peer_address(config: NodeConfig) -> bool:
+    """Return whether `config` sets this node's peer address."""
+    return any(map(config.is_set, _KEYS)) or config.node_id in [peer.id for peer in config.cluster.peers]
 
 
 def with_stored_names(config: NodeConfig) -> NodeConfig:

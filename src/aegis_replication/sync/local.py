@@ -6,16 +6,19 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 import os
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.loop_thread import LoopThread, background
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
+from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._server import local
 from aegis_replication._server.assembly import MachineLike
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.offline.restoring import Restored
+from aegis_replication._server.opening import ConfigLike
+from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.sync.client import Client
@@ -108,6 +111,7 @@ class LocalCluster:
     * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
       h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
+    * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
@@ -131,10 +135,20 @@ class LocalCluster:
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
-        **raft: Any,
+        consistency_level: DefaultLevel | None = None,
+        value_bytes: int | None = None,
+        **raft: Unpack[RaftOptions],
     ) -> None:
         self._inner = local.LocalCluster(
-            size, directory=directory, state_machine=state_machine, shards=shards, timeout=timeout, seed=seed, **raft
+            size,
+            directory=directory,
+            state_machine=state_machine,
+            shards=shards,
+            timeout=timeout,
+            seed=seed,
+            consistency_level=consistency_level,
+            value_bytes=value_bytes,
+            **raft,
         )
         self._thread = background()
 
@@ -213,26 +227,30 @@ class LocalCluster:
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
-    node_id: int | str = "n1",
+    config: ConfigLike = None,
+    node_id: int | str | None = None,
     peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
     listen: str = "",
     advertise: str = "",
     peer_listen: str = "",
     peer_advertise: str = "",
     http: str = "",
-    cluster: str = "aegis",
+    cluster: str | None = None,
     state_machine: MachineLike = None,
     own_thread: bool = False,
-    transport: TransportKind = "tcp",
+    transport: TransportKind | None = None,
     tls: Tls | None = None,
     token: str = "",
     insecure: bool = False,
+    join: str | Iterable[str] = (),
     joins: bool = False,
     shards: int | Sharding | None = None,
     host: str = "",
     zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
-    **raft: Any,
+    consistency_level: DefaultLevel | None = None,
+    value_bytes: int | None = None,
+    **raft: Unpack[RaftOptions],
 ) -> Database:
     """Return a database inside this program: a node, and the client that is connected to it.
 
@@ -242,14 +260,19 @@ def open(
     Without `path` it lives in memory, for as long as the block. With `path`, everything acknowledged is on disk in that
     directory, and there again at the next start. Only one process at a time can use a directory.
 
+    `config` is the configuration file of `aegis node start`, or the result of `load_config`. It supplies all omitted
+    arguments, including `path`. Its settings for logging and the event loop are left to your program.
+
     Alone, the node needs no ports. To make it one of several:
 
-    * `node_id`: the node's name in its cluster; a number becomes text.
+    * `node_id`: the node's name in its cluster, "n1" by default; a number becomes text.
     * `peers`: all nodes of the cluster, this one included, each with the "host:port" where the others connect, such as
       `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and
       are asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
     * `listen`: the "host:port" where clients from elsewhere connect. Needed if `peers` have addresses.
-    * `cluster`: the cluster's name. Nodes and clients of another one are refused.
+    * `cluster`: the cluster's name. Nodes and clients of another one are refused. The default is the name in the
+      directory or that of the cluster at `join`, and "aegis" for a new cluster.
+    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node is a member.
     * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
       `replace_node`). `peers` needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
@@ -275,6 +298,8 @@ def open(
     * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
       longer than an election timeout (150 ms) makes another node the leader.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
+    * `consistency_level`, `value_bytes`: this node's default level and value size limit. Without them, it follows the
+      cluster's (see `cluster_settings`).
     * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
@@ -284,6 +309,7 @@ def open(
     return Database.around(
         local.open(
             path,
+            config=config,
             node_id=node_id,
             peers=peers,
             listen=listen,
@@ -298,11 +324,14 @@ def open(
             tls=tls,
             token=token,
             insecure=insecure,
+            join=join,
             joins=joins,
             shards=shards,
             host=host,
             zone=zone,
             timeout=timeout,
+            consistency_level=consistency_level,
+            value_bytes=value_bytes,
             **raft,
         ),
         background(),
@@ -321,10 +350,10 @@ def restore(
     """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
 
         sync.restore("orders.backup", "restored", cluster="orders-2")
-        with sync.open("restored", cluster="orders-2") as db:
+        with sync.open("restored") as db:
             print(db.count())
 
-    The directory is the first node of a new cluster, which other nodes can join. Open it with the same `cluster` and
+    The directory is the first node of a new cluster, which other nodes can join. Open it with the same
     `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
     are gone permanently, `same_cluster=True` allows the old name.
 

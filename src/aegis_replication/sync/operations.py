@@ -13,6 +13,7 @@ from aegis_replication._client.admin.backup import BACKUP_SECONDS, OnBackup
 from aegis_replication._client.admin.members import OnProgress
 from aegis_replication._client.arguments import Text
 from aegis_replication._core.auth.rules import Level, User
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.storage.backup_file import BackupHead
 
@@ -145,6 +146,25 @@ class MembersClient:
         every node's clock rate is accurate to within 10%.
         """
         return self._thread.call(self._inner.set_lease(on, timeout=timeout))
+
+    def cluster_settings(
+        self,
+        *,
+        consistency_level: DefaultLevel | None = None,
+        value_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> ClusterSettings:
+        """Change the given settings for the whole cluster, and return all settings. Without arguments, only read them.
+
+        * `consistency_level`: the level of calls that name none.
+        * `value_bytes`: the size limit of new values, 1 KiB to 8 MiB. Stored values stay readable.
+
+        A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and
+        ChangeRefused until all members support cluster settings.
+        """
+        return self._thread.call(
+            self._inner.cluster_settings(consistency_level=consistency_level, value_bytes=value_bytes, timeout=timeout)
+        )
 
 
 class UsersClient(MembersClient):

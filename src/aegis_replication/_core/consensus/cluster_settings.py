@@ -64,5 +64,5 @@ def adopted(
     common: dict[str, Any] = {}
     for name in SETTING_NAMES:
         values = [getattr(each, name) for each in explicit]
-        common |= {name: value for value in values if 2 * values.count(value) > voters}
+        common[name] = next((value for value in values if 2 * values.count(value) > voters), None)
     return updated(current, merged(current, ClusterSettings(**common)))

@@ -191,11 +191,13 @@ def test_a_node_with_longer_election_timeouts_counts_as_silent_only_when_it_is()
     slow, successor = sorted(set(cluster.founders) - {cluster.leader()})
     cluster.kill(slow)
     cluster.start(slow, election_timeout=(1000, 2000))
+    cluster.pass_time(200)
 
     for step in range(60):
         if step == 22:
-            cluster.admin(Transfer(successor))
+            assert cluster.admin(Transfer(successor))[0] == wire.OK
         cluster.pass_time(100)
+        assert cluster.overview, step
         assert all(row.is_answering for row in cluster.overview.nodes), step
 
     cluster.kill(slow)

@@ -1,0 +1,67 @@
+"""Embedded nodes take the configuration of `aegis node start`."""
+
+from typing import get_type_hints
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.config.options import RaftOptions
+from aegis_replication.errors import ConfigError, LimitExceeded
+from tests.support.free_ports import addresses
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+
+def config_of(data, flags):
+    return aegis.load_config(flags={"node.data": str(data), **flags}, environment={})
+
+
+async def test_a_file_supplies_the_omitted_arguments(tmp_path):
+    file = tmp_path / "aegis.toml"
+    file.write_text(
+        f"node.data = '{tmp_path}/data'\ncluster.node_id = 'a'\nreplication.consistency_level = 'all'\n"
+        "limits.value_bytes = 4096\nraft = {heartbeat_interval = 20, election_timeout_min = 90}"
+    )
+
+    async with aegis.open(config=file, value_bytes=2048, election_timeout=100) as db:
+        with pytest.raises(LimitExceeded):
+            await db.put("k", bytes(2049))
+        assert [*db.node.status()["settings"].values()] == ["all", 2048, 100, 200, 20]
+    async with aegis.RaftNode(aegis.load_config(file), "memory") as node:
+        assert (node.id, [*node.node.status()["settings"].values()]) == ("a", ["all", 4096, 90, 300, 20])
+    assert (tmp_path / "data").is_dir()
+
+
+async def test_a_joiner_takes_name_and_shards_from_the_cluster_and_restarts_from_its_directory(tmp_path):
+    one, one_peer, two, two_peer = addresses(4)
+    flags = {"cluster.name": "shop", "cluster.node_id": "a", "cluster.peers": f"a={one_peer}", "node.listen": one}
+    async with aegis.open(config=config_of(tmp_path / "a", flags | {"sharding.shard_count": 1}), timeout=60) as first:
+        await first.put("k", "v")
+        second = config_of(tmp_path / "b", {"node.listen": two, "node.learner": True})
+
+        for options in ({"node_id": "b", "join": one, "peer_listen": two_peer}, {}):
+            async with aegis.open(config=second, timeout=60, **options) as db:
+                assert (await db.get("k")).value == b"v"
+                assert (await db.members()).find("b").role == "learner"
+                assert [db.node.status()[key] for key in ("cluster", "node", "peer_address")] == ["shop", "b", two_peer]
+
+
+async def test_a_server_configuration_without_peers_does_not_bootstrap_on_an_empty_directory(tmp_path):
+    flags = dict(zip(("node.listen", "node.peer_listen"), addresses(2), strict=True))
+
+    with pytest.raises(ConfigError, match="holds no data"):
+        await aegis.open(config=config_of(tmp_path / "lost", flags)).start()
+
+    assert not (tmp_path / "lost").exists()
+
+
+@pytest.mark.parametrize("bad", [{"config": {}}, {"join": True}, {"join": "x"}, {"consistency_level": "qourum"}])
+def test_a_bad_option_is_named(bad):
+    with pytest.raises(ConfigError, match=next(iter(bad))):
+        aegis.open(**bad)
+
+
+def test_the_typed_options_are_those_of_raft_config():
+    hints = get_type_hints(aegis.RaftConfig.__init__)
+
+    assert get_type_hints(RaftOptions) == {key: hints[key] for key in hints.keys() - {"node_id", "peers", "return"}}
