@@ -64,7 +64,7 @@ def embedded_node(
     name = file.node_id if node_id is None else make_node_id(node_id)
     if not peers and any(map(file.is_set, _NETWORK_KEYS)):
         file = _with_addresses(file, addresses)
-        peers = {**file.peers, name: file.peer_advertise or file.peer_listen}
+        peers = dict[str, str]({**file.peers, name: file.peer_advertise or file.peer_listen})
         refusal = "" if joins else bootstrap_refusal(file)
         addresses = replace(addresses, listen=file.node.listen, peer_listen=file.peer_listen)
     in_file = {

@@ -32,7 +32,7 @@ class LocalDialer:
         """Return a connection to the node whose port has the name `address`. Raises Unavailable or Refused."""
         found = self._local_ports.get(address)
         if found is None:
-            if self._beyond is None:
+            if self._beyond is None or ":" not in address:
                 raise Unavailable(f"{address} isn't running in this program")
             return await self._beyond.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
         if found.loop is asyncio.get_running_loop():
