@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import (
     LENGTH,
@@ -21,7 +22,14 @@ from aegis_replication.log import EntryId
 from aegis_replication.transport.handshake import fit_hello
 
 # For each type of a field a value that no field has by default.
-OTHER_THAN_DEFAULT = {int: 2**40, str: "said", bool: True, bytes: b"said", EntryId: EntryId(7, 300)}
+OTHER_THAN_DEFAULT = {
+    ClusterSettings | None: ClusterSettings("all", 4096),
+    int: 2**40,
+    str: "said",
+    bool: True,
+    bytes: b"said",
+    EntryId: EntryId(7, 300),
+}
 SAID: Any = {field.name: OTHER_THAN_DEFAULT[field.type] for field in msgspec.structs.fields(PeerInfo)}
 
 

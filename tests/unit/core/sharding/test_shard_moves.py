@@ -81,6 +81,7 @@ def test_a_wiped_node_votes_in_no_shard(cluster):
     cluster.pass_time(300)
     cluster.kill("n3")
     assert cluster.admin(Remove("n3"))[0] == wire.OK
+    cluster.until(lambda: cluster.catalog.nodes["n3"].is_removed)
     before_wipe = cluster.raft("n5", 0).log.last_index
 
     def drops(source, target, group, message):
