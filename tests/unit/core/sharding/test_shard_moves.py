@@ -85,6 +85,8 @@ def test_a_wiped_node_votes_in_no_shard(cluster):
     before_wipe = cluster.raft("n5", 0).log.last_index
 
     def drops(source, target, group, message):
+        if source == "n3" and isinstance(message, Report):
+            return True  # or the next revision would reach n3 in one batch with the old ones
         is_later = isinstance(message, AppendEntries) and message.entries and message.previous.index > before_wipe
         return "n1" in (source, target) if group else target == "n3" and is_later
 
