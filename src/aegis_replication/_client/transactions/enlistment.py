@@ -148,6 +148,7 @@ class Enlistment:
         errors: dict[str, Exception] = {}
 
         async def tell(branch: Branch) -> None:
+            """Call `method` on one branch, and record its error."""
             try:
                 await branch.calls.call(method, self._keys.seconds, branch.xid)
             except Exception as error:

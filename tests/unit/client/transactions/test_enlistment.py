@@ -28,6 +28,7 @@ from aegis_replication.errors import (
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.transaction import DECISIONS_PREFIX, CommitIncomplete, PrepareRefused, RecoveryReport
 from tests.support.fake_resources import FakeResource, fail
+from tests.support.resource_mutants import MUTANTS
 from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -429,3 +430,30 @@ async def test_orders_stay_atomic_under_faults_and_two_recoveries(shop: Shop, se
     assert 1 < len(orders) < len(states)
     assert all((name in orders) == (state == "committed") for name, state in states.items() if state != "unknown")
     assert await shop.records() in [count * [b"abort"] for count in range(5)]
+
+
+FOUND_BY = {
+    "resource_commit_not_logged": test_recovery_completes_a_decided_commit,
+    "xid_without_resource": test_resources_on_one_server_recover_only_their_own_xids,
+    "resource_abort_not_logged": test_a_live_commit_loses_the_race_with_recovery,
+    "decision_removed_unconfirmed": test_a_decision_stays_until_every_resource_confirms_it,
+    "confirmed_by_stale_listing": test_a_listing_confirms_no_later_commit,
+    "late_prepare_kept": test_the_next_recovery_clears_a_late_prepare,
+    "foreign_xid_aborted": test_an_xid_of_another_cluster_is_reported_and_kept,
+    "lost_decision_aborted": test_a_deleted_decision_is_not_presumed_aborted,
+    "abort_removed_unfenced": test_a_paused_client_cannot_commit_after_its_abort_record_is_removed,
+    "unknown_outcome_rolled_back": test_resources_follow_the_log_after_a_lost_reply,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_breaks_its_test(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    test = FOUND_BY[mutant.name]
+    lost = OutcomeUnknown("commit", "no reply")
+    known = {"shards": RANGES, "monkeypatch": monkeypatch, "is_imported": False, "error": lost, "is_sent": True}
+    arguments = {name: known[name] for name in inspect.signature(test).parameters}
+    test(**arguments)
+
+    with mutant.applied(), pytest.raises((AssertionError, pytest.fail.Exception)):
+        test(**arguments)
