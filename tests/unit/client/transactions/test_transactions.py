@@ -539,7 +539,7 @@ async def test_the_examples_of_the_manual_do_not_oversell(example: int) -> None:
 
 
 def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> None:
-    async def mistake(carry_out: Any, tx: Transaction) -> None:
+    async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
         try:
             await carry_out(tx)
         except OutcomeUnknown:
@@ -550,7 +550,7 @@ def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> N
 
 
 async def test_the_mutant_that_checks_no_absent_key_is_found(aegis_cluster: LocalCluster) -> None:
-    async def mistake(carry_out: Any, tx: Transaction) -> None:
+    async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
         tx._read = {key: item for key, item in tx._read.items() if item is not None}
         await carry_out(tx)
 
