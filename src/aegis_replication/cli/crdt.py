@@ -132,6 +132,21 @@ def set_(
     _change(name, "LWWRegister" if key is None else "LWWMap", call, choice, options)
 
 
+@app.command(help_epilogue=examples("aegis crdt delete cart", "aegis crdt delete visits --consistency all"))
+def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Delete an object; concurrent updates survive. Without --type, the exit code is 4 if there is no such object."""
+
+    async def main() -> dict[str, Any]:
+        async with options.connect() as db:
+            kind = await _type_of(db, name, choice)
+            await db.crdt(name, kind, node=choice.node).delete_object(consistency=choice.consistency)
+            return {"name": name, "type": kind}
+
+    record = run(main())
+    with report(f"{name} is deleted"):
+        _print(record, options.output)
+
+
 @app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
 def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the objects of a node; with a name, print that object's value and digest on each node.

@@ -173,7 +173,7 @@ class ORMap(TimestampedReplica):
     Each LWWRegister and LWWMap in the map uses the map's `clock`.
     """
 
-    __slots__ = ("_weak_views", "_views")
+    __slots__ = ("_weak_views", "_views", "_has_sequence_views")
     NAME: ClassVar[str] = "ORMap"
     SHAPE: ClassVar[Shape] = Shape.FIELDS
 
@@ -194,6 +194,7 @@ class ORMap(TimestampedReplica):
             if isinstance(view, TimestampedReplica):
                 view._clock = self._clock
             self._views[field] = view
+            self._has_sequence_views |= kind.NAME in ("List", "Text", "ORMap")
         self._retain_view(field)
         assert isinstance(view, kind), f"the view of {field} is a {type(view).__name__}"
         return view
@@ -316,6 +317,7 @@ class ORMap(TimestampedReplica):
         # referenced only weakly.
         self._views: dict[Any, Replica] = {}
         self._weak_views: WeakValueDictionary[Any, Replica] = WeakValueDictionary()
+        self._has_sequence_views = False  # whether a view may be, or contain, a List or Text
 
     def _has(self, field: Any) -> bool:
         return field in self._store and kind_named(field[0]).has_content(self._store[field])
@@ -333,7 +335,8 @@ class ORMap(TimestampedReplica):
             view._invalidate_caches()
 
     def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
-        super()._notify_merged(found, other)
+        if self._watchers or self._has_sequence_views:  # a new dot in the context can place an insert of any of them
+            super()._notify_merged(found, other)
         for field, below in found.items():
             if (view := self._view(field)) is not None:
                 view._notify_merged(below, other)

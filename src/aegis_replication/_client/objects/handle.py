@@ -71,7 +71,6 @@ class ObjectHandle:
         reached as many nodes in time as `consistency` asks for.
         """
         methods.check_change(self._kind, method)
-        level, deadline, what = self._begin(method, consistency, timeout)
         if (
             method == "update"
             and args
@@ -79,6 +78,25 @@ class ObjectHandle:
             and not isinstance(args[0], Mapping | str | bytes)
         ):
             args = ([*args[0]], *args[1:])
+        await self._update(method, args, kwargs, consistency, timeout)
+
+    async def delete_object(self, *, consistency: str | None = None, timeout: float | None = None) -> None:
+        """Delete the object, if it exists. It then reads as empty, isn't listed, and its name is free for any type.
+
+        The delete removes the updates that the node has, after fetching those of as many members as `consistency` asks
+        for. A concurrent update survives, and the object then holds only that update. Raises the errors of `change`.
+        """
+        if self._path:
+            raise InvalidCommand(f"{self!r} is inside of a map: call remove(key) on the map")
+        await self._update(methods.DELETE, (), {}, consistency, timeout)
+
+    async def _update(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], consistency: str | None, timeout: float | None
+    ) -> None:
+        """Send an update, and wait for its consistency level."""
+        level, deadline, what = self._begin(method, consistency, timeout)
+        if method == methods.DELETE and level != "one":
+            await self._reach(what, "gathered", level, {}, deadline)
         call = methods.encode_call(methods.Call(self._path, method, args, kwargs))
         needs = {} if method in methods.COUNTING else self._calls.known(self.name, self._root)
         answer = await self._calls.update(
@@ -114,7 +132,7 @@ class ObjectHandle:
 
     def __dir__(self) -> list[str]:
         queries = [method for method in methods.QUERIES if methods.is_query(self._kind, method)]
-        return [*methods.CHANGES[self._kind], *queries, "changes"]
+        return [*methods.CHANGES[self._kind], *queries, "changes", methods.DELETE]
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.name!r}{''.join(f'[{key!r}]' for key, _ in self._path)}>"

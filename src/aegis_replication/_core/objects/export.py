@@ -5,7 +5,8 @@ from zlib import crc32
 
 import msgspec
 
-from aegis_replication._core.objects.records import Piece
+from aegis_replication._core.objects.lifecycle import Lifecycle
+from aegis_replication._core.objects.records import Piece, metadata_in
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, UndecodableBytes
 
 MAGIC: Final = b"AEGISOBJ"
@@ -38,5 +39,6 @@ def decode_export(export: object) -> list[Piece]:
 
 
 def count_objects(pieces: list[Piece]) -> int:
-    """Return the number of objects in a copy."""
-    return sum(marks is not None for piece in pieces for _, _, marks in piece.slices)
+    """Return the number of objects in a copy, without the deleted ones."""
+    ends = ((metadata_in(last), marks) for piece in pieces for _, last, marks in piece.slices if marks is not None)
+    return sum(not isinstance(metadata, Lifecycle) or bool(metadata.writers(marks)) for metadata, marks in ends)

@@ -7,7 +7,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from aegis_replication._core.objects.values import ARGUMENT_DEPTH_MAX, pack, unpack
-from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Read, Replica, Text
+from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Replica, Text
+from aegis_replication.crdt._incremental import Steps, live_dots, state_of
+from aegis_replication.crdt.values import checked_key
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
 
 CALL_BYTES_MAX: Final = 256 * 1024
@@ -50,6 +52,10 @@ LOOKUPS: Final = ("get", "contains", "is_removed")
 COUNTING: Final = ("increment", "decrement")
 """The changes whose effect doesn't depend on what the node has seen."""
 
+DELETE: Final = "delete_object"
+"""The method that deletes a whole object of any type."""
+
+_CLEARING: Final = (("ORSet", "clear"), ("ResettableCounter", "reset"))
 _SHRINKING: Final = ("remove", "discard", "clear", "reset", "delete", "disable")
 _TIMESTAMP_AT: Final = {
     ("LWWRegister", "set"): 1,
@@ -145,7 +151,7 @@ def prepare(root: Replica, call: Call) -> Iterator[int]:
     """
     if not isinstance(root, ORMap | List | Text):
         return
-    target, context = _find(root, call.path), call.kwargs.get("context")
+    target, context = find(root, call.path), call.kwargs.get("context")
     if target.actor is None:  # an absent object, which would refuse the context
         return
     if not isinstance(target, ORMap) or call.method in ("value", "read"):
@@ -154,6 +160,18 @@ def prepare(root: Replica, call: Call) -> Iterator[int]:
     elif call.method == "get" and call.args:
         for kind in target.kinds(call.args[0]):
             yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
+
+
+def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:
+    """If a call empties an object or a key of an ORMap, return its delta without applying it."""
+    target = find(root, call.path)
+    store = state_of(target).store
+    if (target.NAME, call.method) == ("ORMap", "remove") and len(call.args) == 1 and not call.kwargs:
+        key = checked_key(call.args[0])
+        store = {(kind, key): store[kind, key] for kind in CHANGES if (kind, key) in store}
+    elif (target.NAME, call.method) not in _CLEARING or call.args or call.kwargs:
+        return None
+    return Delta(type(root), {}, (yield from live_dots(type(target), store)))
 
 
 def change(root: Replica, call: Call, wall_ms: int) -> Delta:
@@ -179,15 +197,13 @@ def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
 
 def query(root: Replica, call: Call) -> Any:
     """Return the result of a method that reads. Raises InvalidArgument."""
-    target = _find(root, call.path)
+    target = find(root, call.path)
     if not is_query(target.NAME, call.method):
         raise InvalidCommand(f"{call.method!r} doesn't read {target.NAME} in this program: call value")
-    if call.method == "read":
-        return Read(target.value(), root.context())
     return _invoke(target, QUERIES[call.method], call)
 
 
-def _find(target: Replica, path: Path) -> Replica:
+def find(target: Replica, path: Path) -> Replica:
     """Return the object at the end of `path`, or an empty one that no map keeps. Raises InvalidArgument."""
     for key, name in path:
         outer, kind = _as_map(target), type_of(name)

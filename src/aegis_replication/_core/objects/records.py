@@ -7,6 +7,7 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 from xxhash import xxh3_128_intdigest
 
+from aegis_replication._core.objects.lifecycle import NEW, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
@@ -20,7 +21,20 @@ _DIGESTED_PER_COST: Final = 16
 _SLICE_ENTRIES: Final = 1000
 _SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single entry
 
-_CHANGE: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
+# Begins a slice that holds a Lifecycle or a Horizon. Older clients pass it on, and older nodes refuse the copy.
+_METADATA_PREFIX: Final = b"\xc1"
+_METADATA: Final = msgspec.msgpack.Decoder(Lifecycle | Horizon)
+
+
+class _Change(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The encoded form of a change."""
+
+    name: str
+    delta: bytes
+    control: Control | None = None
+
+
+_CHANGE: Final = msgspec.msgpack.Decoder(_Change)
 
 
 class Run(msgspec.Struct, array_like=True, tag=1):
@@ -60,20 +74,29 @@ class Copied(NamedTuple):
     state: Delta
     marks: Versions
     size_bytes: int
+    lifecycle: Lifecycle = NEW
 
 
-def encode_change(name: str, delta: Delta) -> bytes:
+def encode_change(name: str, delta: Delta, control: Control | None = None) -> bytes:
     """Return a change of the object `name` as bytes."""
-    return msgspec.msgpack.encode((name, delta.to_bytes()))
+    return msgspec.msgpack.encode((name, delta.to_bytes(), control) if control else (name, delta.to_bytes()))
 
 
-def decode_change(change: bytes) -> tuple[str, Delta]:
-    """Return the object's name and the delta of a change. Raises InvalidArgument or IncompatibleVersion."""
+def decode_change(change: bytes) -> tuple[str, Delta, Control | None]:
+    """Return the arguments of `encode_change`. Raises InvalidArgument or IncompatibleVersion."""
     try:
-        name, delta = _CHANGE.decode(change)
+        decoded = _CHANGE.decode(change)
     except UNDECODABLE as error:
         raise UndecodableBytes(f"not a change of an object: {error}") from None
-    return name, Delta.from_bytes(delta)
+    return decoded.name, Delta.from_bytes(decoded.delta), decoded.control
+
+
+def metadata_in(encoded: bytes) -> Lifecycle | Horizon | None:
+    """Return the metadata in a slice, or None if the slice holds entries. Raises UndecodableBytes."""
+    try:
+        return _METADATA.decode(encoded[1:]) if encoded.startswith(_METADATA_PREFIX) else None
+    except UNDECODABLE as error:
+        raise UndecodableBytes(f"malformed metadata in a copy of objects: {error}") from None
 
 
 def slices_of(state: Delta) -> Iterator[bytes]:
@@ -120,7 +143,9 @@ def digest_of(state: Delta) -> Generator[int, None, bytes]:
     return total.to_bytes(16)
 
 
-def pieces_of(objects: Iterable[Copied], seen: Versions, piece_bytes: int) -> Iterator[Piece]:
+def pieces_of(
+    objects: Iterable[Copied], seen: Versions, piece_bytes: int, horizon: Horizon | None = None
+) -> Iterator[Piece]:
     """Yield a copy of `objects` in pieces of about `piece_bytes`."""
     piece, size_bytes = Piece(0, []), 0
     for each in objects:
@@ -130,22 +155,35 @@ def pieces_of(objects: Iterable[Copied], seen: Versions, piece_bytes: int) -> It
                 piece, size_bytes = Piece(piece.position + 1, []), 0
             piece.slices.append((each.name, encoded, None))
             size_bytes += len(each.name) + len(encoded)
+        if each.lifecycle != NEW:
+            piece.slices.append((each.name, _METADATA_PREFIX + msgspec.msgpack.encode(each.lifecycle), None))
         piece.slices[-1] = (each.name, piece.slices[-1][1], each.marks)
+    if horizon and (horizon.floor or horizon.folds):
+        piece.slices.append(("", _METADATA_PREFIX + msgspec.msgpack.encode(horizon), None))
     piece.seen = seen
     yield piece
 
 
-def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Versions]]:
-    """Return the objects of a copy and the changes that it holds. Raises InvalidArgument or IncompatibleVersion."""
+def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Versions, Horizon]]:
+    """Return a copy's objects, version vector and horizon. Raises InvalidArgument or IncompatibleVersion."""
     objects: list[Copied] = []
     seen: Versions = {}
-    state, size_bytes = None, 0
+    state: Delta | None = None
+    size_bytes, horizon = 0, Horizon()
     for piece in pieces:
         seen = piece.seen or seen
         for name, encoded, marks in piece.slices:
+            metadata = metadata_in(encoded)
+            if isinstance(metadata, Horizon):
+                horizon = metadata
+                continue
+            if metadata and state and marks:
+                objects.append(Copied(name, state, marks, size_bytes, metadata))
+                state = None
+                continue
             part = Delta.from_bytes(encoded)
             if part.stable:
-                raise UndecodableBytes(f"garbage was collected in object {name!r}, which this program never does")
+                raise UndecodableBytes(f"garbage was collected in object {name!r} in a way unknown to this program")
             if state is None:
                 type_of(part.kind)
                 state, size_bytes = part, 0
@@ -158,4 +196,4 @@ def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied
                 objects.append(Copied(name, state, marks, size_bytes))
                 state = None
             yield 1 + len(encoded) // BYTES_PER_COST
-    return objects, seen
+    return objects, seen, horizon

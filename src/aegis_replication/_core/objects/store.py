@@ -1,6 +1,6 @@
 """The objects of one node in memory, and which changes they hold."""
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from heapq import nsmallest
 from typing import Final, TypeAlias
 from weakref import WeakSet
@@ -9,6 +9,7 @@ import msgspec
 
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.history import History
+from aegis_replication._core.objects.lifecycle import COLLECTOR, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.records import (
     BYTES_PER_COST,
     Copied,
@@ -19,9 +20,11 @@ from aegis_replication._core.objects.records import (
     pieces_of,
     slices_of,
 )
+from aegis_replication._core.objects.stored import LARGE_BYTES, RUNNING_TOTALS, Stored
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
-from aegis_replication.crdt import Delta, Replica
-from aegis_replication.errors import ActorReused, LimitExceeded, WrongObjectType
+from aegis_replication.crdt import Delta
+from aegis_replication.crdt._incremental import Steps, state_of
+from aegis_replication.errors import ActorReused, InvalidCommand, LimitExceeded, WrongObjectType
 
 ObjectId: TypeAlias = tuple[str, str]
 """An object's name and type name. If partitioned nodes use one name for two types, both objects are kept."""
@@ -29,7 +32,6 @@ ObjectId: TypeAlias = tuple[str, str]
 _MEBIBYTE: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 32  # of a change, beside its name and entries
 _OBJECT_BYTES: Final = 64  # of an object in a copy, beside its entries
-_WALKED_BYTES_PER_COST: Final = 4096
 
 
 class ObjectLimits(msgspec.Struct, frozen=True):
@@ -47,28 +49,10 @@ class ObjectLimits(msgspec.Struct, frozen=True):
     sessions: int = 10_000
     waits: int = 10_000
     step_cost: int = 128  # of the work between two writes to the log
-
-
-class Stored:
-    """One object."""
-
-    __slots__ = ("changed_bytes", "marks", "replica", "size_bytes")
-
-    def __init__(self, replica: Replica) -> None:
-        self.replica = replica
-        self.marks: Versions = {}  # each actor's last change of it
-        self.size_bytes = 0  # when it was last measured
-        self.changed_bytes = 0  # of the entries in its changes since then
-
-    @property
-    def likely_bytes(self) -> int:
-        """The object's size if all changes since it was measured have added to it."""
-        return self.size_bytes + self.changed_bytes
-
-    @property
-    def walking_cost(self) -> int:
-        """The cost of looking at all entries."""
-        return 1 + self.likely_bytes // _WALKED_BYTES_PER_COST
+    collect_ms: float = 2_000.0  # between two rounds of garbage collection
+    grace_ms: float = 60_000.0  # for which a read context stays usable after its garbage was found
+    garbage_dots: int = 64  # an object with less garbage isn't collected
+    ended_actors: int = 8  # an object with fewer keeps them
 
 
 class _Frozen:
@@ -91,7 +75,9 @@ class _Frozen:
 
 def _copied(id: ObjectId, held: Stored | Copied) -> Copied:
     """Return a copy of an object that later changes leave alone."""
-    return held if isinstance(held, Copied) else Copied(id[0], held.replica.delta(), dict(held.marks), held.size_bytes)
+    if isinstance(held, Copied):
+        return held
+    return Copied(id[0], held.replica.delta(), dict(held.marks), held.size_bytes, held.lifecycle)
 
 
 class ObjectStore:
@@ -100,11 +86,30 @@ class ObjectStore:
     Invariant: while `is_whole`, the objects hold exactly the changes up to `seen`. So equal `seen` means equal objects.
     """
 
-    __slots__ = ("_frozen", "actor", "history", "is_whole", "limits", "objects", "seen", "touched")
+    __slots__ = (
+        "_frozen",
+        "_purged_dots",
+        "actor",
+        "can_collect",
+        "deleted",
+        "history",
+        "horizon",
+        "is_whole",
+        "limits",
+        "objects",
+        "seen",
+        "touched",
+        "unswept",
+    )
 
-    def __init__(self, actor: str, limits: ObjectLimits) -> None:
+    def __init__(self, actor: str, limits: ObjectLimits, can_collect: Callable[[], bool] = lambda: True) -> None:
+        self.can_collect = can_collect  # whether all members can read deletes and collections
         self.actor, self.limits = actor, limits
         self.objects: dict[ObjectId, Stored] = {}
+        self.deleted: set[ObjectId] = set()  # those of `objects` that are tombstones
+        self.unswept: dict[ObjectId, None] = {}  # changed since the collector has looked
+        self.horizon = Horizon()
+        self._purged_dots = 0  # the highest dot number of `actor` in any object that was purged
         self.seen: Versions = {}
         self.is_whole = True  # False while a copy is being merged
         self.history = History(limits.history_bytes)
@@ -113,17 +118,21 @@ class ObjectStore:
 
     def find(self, name: str, kind: str) -> Stored:
         """Return an object, or an empty one that isn't kept. Raises WrongObjectType or InvalidCommand."""
-        if found := self.objects.get((name, kind)):
+        found = self.objects.get((name, kind))
+        if found and (name, kind) not in self.deleted:
             return found
-        empty = self._empty(kind)
+        found = found or self._empty(kind)
         for other in methods.CHANGES:
-            if (name, other) in self.objects:
+            if (name, other) in self.objects and (name, other) not in self.deleted:
                 raise WrongObjectType(f"object {name!r} has type {other}, not {kind}: use that type, or another name")
-        return empty
+        return found
 
     def _empty(self, kind: str) -> Stored:
-        """Return a new object of type `kind`."""
-        return Stored(methods.type_of(kind)(self.actor))
+        """Return a new object of type `kind`. It reuses no dot of a purged object, which a peer may still have."""
+        replica = methods.type_of(kind)(self.actor)
+        if self._purged_dots:
+            state_of(replica).context.add_run(self.actor, 1, self._purged_dots)
+        return Stored(replica)
 
     def marks_of(self, id: ObjectId) -> Versions:
         """Return each actor's last change of an object."""
@@ -131,7 +140,8 @@ class ObjectStore:
 
     def page(self, prefix: str, after: ObjectId, count: int) -> list[ObjectId]:
         """Return the first `count` objects that sort after `after` and whose names begin with `prefix`."""
-        return nsmallest(count, [id for id in self.objects if id > after and id[0].startswith(prefix)])
+        matching = [id for id in self.objects if id > after and id[0].startswith(prefix)]
+        return nsmallest(count, [id for id in matching if id not in self.deleted])
 
     # --- changes ---
 
@@ -141,33 +151,85 @@ class ObjectStore:
         Raises InvalidArgument or ContextNotSeen, and changes nothing then.
         """
         id, stored, limits = (name, kind), self.find(name, kind), self.limits
+        if call.method == methods.DELETE and not call.path:
+            return (yield from self._delete(id, stored))
         if id not in self.objects and len(self.objects) >= limits.objects:
             raise LimitExceeded(f"with {name!r}, this node", len(self.objects) + 1, limits.objects, "objects")
         if call.can_grow(kind):
             if self._is_size_stale(stored) or (stored.size_bytes > limits.object_bytes and stored.changed_bytes):
-                yield from self._measure(stored)
+                yield from self.measure(stored)
             if stored.size_bytes > limits.object_bytes:
                 what = f"object {name!r}, which takes only removals now,"
                 raise LimitExceeded(what, stored.size_bytes, limits.object_bytes)
+        if "context" in call.kwargs:
+            call = stored.localize(call, self.horizon)
         yield from methods.prepare(stored.replica, call)
         self._before_change(id)
-        delta = methods.change(stored.replica, call, wall_ms)
+        dead_dots = 0 if stored.has_updates_of(self.actor) else state_of(stored.replica).context.highest(self.actor)
+        may_be_long = stored.likely_bytes > LARGE_BYTES and not call.can_grow(kind)
+        if may_be_long and (delta := (yield from methods.bulk_removal(stored.replica, call))):
+            yield from stored.merge(delta, 0)
+        else:
+            delta = methods.change(stored.replica, call, wall_ms)
         if delta.is_empty:
             return None
-        change = encode_change(name, delta)
-        self._note(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change)
+        control = self._start_over(delta, dead_dots) if dead_dots else None
+        change = encode_change(name, delta, control)
+        self._note(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
         return change
+
+    def _start_over(self, delta: Delta, dead_dots: int) -> Control | None:
+        """Make this process's first update after a delete independent of the tombstone, which peers may have purged.
+
+        The delta removes the process's earlier dots once more. For a counter, the result resets its baseline.
+        """
+        delta.context.add_run(self.actor, 1, dead_dots)
+        if delta.kind.NAME not in RUNNING_TOTALS:
+            return None
+        return Control(lifecycle=Lifecycle(baselines={self.actor: (dead_dots + 1, 0, 0)}))
+
+    def _delete(self, id: ObjectId, stored: Stored) -> Steps[bytes | None]:
+        """Remove all updates that an object has here, and return the change; None if the object doesn't exist."""
+        self.check_upgraded("deleting an object")
+        if not stored.exists:
+            return None
+        number = self.seen.get(self.actor, 0) + 1
+        baselines = {actor: (last, *total) for (actor, last), total in stored.totals().items()}
+        control = Control(stored.marks, Lifecycle(stored.marks | {self.actor: number}, baselines))
+        change = encode_change(id[0], Delta(type(stored.replica), {}, stored.replica.context()), control)
+        yield from self.learn(self.actor, number, change)
+        return change
+
+    def check_upgraded(self, what: str) -> None:
+        """Raise InvalidCommand unless all members can read deletes and collections."""
+        if not self.can_collect():
+            raise InvalidCommand(f"{what} needs entry format 3, which the cluster doesn't use yet: upgrade all nodes")
 
     def is_next(self, actor: str, number: int) -> bool:
         """Return whether `number` is the first change of `actor` that the objects don't hold."""
         return number == self.seen.get(actor, 0) + 1
 
-    def learn(self, actor: str, number: int, change: bytes) -> Stored:
-        """Merge the next change of another actor, and return its object. An AegisError leaves all as it was."""
-        name, delta = decode_change(change)
-        stored = self._merge(name, delta)
-        self._note((name, delta.kind.NAME), stored, actor, number, change)
+    def learn(self, actor: str, number: int, change: bytes) -> Steps[Stored | None]:
+        """Merge an actor's next change, and return its object; None if other changes must be merged first.
+
+        An AegisError leaves all as it was.
+        """
+        name, delta, control = decode_change(change)
+        if control and not self._is_ready(control):
+            return None
+        id, is_fold = (name, delta.kind.NAME), actor.startswith(COLLECTOR) and bool(delta.store)
+        stored = self.objects.get(id) or self._empty(id[1])
+        self._before_change(id)
+        if not control or delta.context:
+            yield from stored.merge(delta, len(change), may_fold=is_fold)
+        if is_fold:
+            self.horizon.folds[actor] = number
+        self._note(id, stored, actor, number, change, control)
         return stored
+
+    def _is_ready(self, control: Control) -> bool:
+        """Return whether the store has all changes that a delete or a collection builds on."""
+        return covers(self.seen, control.needs)
 
     def after_learning(self, stored: Stored, change: bytes) -> Work:
         """Yield the cost of a change that was learned. A merge into a map walks the map, so its size counts."""
@@ -175,16 +237,7 @@ class ObjectStore:
         if stored.replica.NAME == "ORMap":
             yield stored.walking_cost
         if self._is_size_stale(stored):
-            yield from self._measure(stored)
-
-    def _merge(self, name: str, delta: Delta) -> Stored:
-        """Merge a delta into its object, which is made if there is none, and return the object."""
-        id = (name, delta.kind.NAME)
-        stored = self.objects.get(id) or self._empty(id[1])
-        self._before_change(id)
-        stored.replica.merge(delta)
-        self.objects[id] = stored
-        return stored
+            yield from self.measure(stored)
 
     def _before_change(self, id: ObjectId) -> None:
         """Let the copies that are being made keep an object as it is, and note it for watchers."""
@@ -193,22 +246,52 @@ class ObjectStore:
             for frozen in self._frozen:
                 frozen.keep(id)
 
-    def _note(self, id: ObjectId, stored: Stored, actor: str, number: int, change: bytes) -> None:
+    def _note(
+        self, id: ObjectId, stored: Stored, actor: str, number: int, change: bytes, control: Control | None
+    ) -> None:
         """Note that an object holds one more change."""
         self.objects[id] = stored
         self.seen[actor] = stored.marks[actor] = number
         stored.changed_bytes += max(1, len(change) - len(id[0]) - _ENVELOPE_BYTES)
         self.history.add(actor, number, change)
+        if not actor.startswith(COLLECTOR):
+            self.unswept[id] = None
+        if control:
+            self._apply(stored, control)
+            if control.forget:
+                self.horizon.floor[actor] = number
+        if control or id in self.deleted:
+            self._classify(id, stored)
+
+    def _apply(self, stored: Stored, control: Control) -> None:
+        """Apply the part of a change that deletes or collects."""
+        last = {actor: control.needs.get(actor, 0) for actor in (*control.forget, *control.retired)}
+        forgotten = {actor for actor in control.forget if stored.marks.get(actor, 0) <= last[actor]}
+        stored.forget(forgotten, forgotten.intersection(control.retired) - {self.actor})
+        stored.note(control.lifecycle)
+        advance(self.horizon.floor, last)
+        advance(self.horizon.retired, {actor: last[actor] for actor in control.retired})
+
+    def _classify(self, id: ObjectId, stored: Stored) -> None:
+        """Record whether an object exists or is a tombstone, or drop it if it was purged."""
+        self.deleted.discard(id)
+        if stored.is_purged:
+            self._purged_dots = max(self._purged_dots, state_of(stored.replica).context.highest(self.actor))
+            self.unswept.pop(id, None)
+            del self.objects[id]
+        elif not stored.exists:
+            self.deleted.add(id)
+            stored.size_bytes = stored.changed_bytes = 0
 
     def _is_size_stale(self, stored: Stored) -> bool:
         """Return whether an object may have grown manyfold, or beyond its limit, since it was measured."""
         limit = self.limits.object_bytes
         return stored.changed_bytes > max(limit // 32, min(8 * stored.size_bytes, limit - stored.size_bytes))
 
-    def _measure(self, stored: Stored) -> Work:
+    def measure(self, stored: Stored) -> Work:
         """Find out how large an object is."""
         size_bytes = 0
-        for encoded in slices_of(stored.replica.delta()):
+        for encoded in slices_of(state_of(stored.replica)):
             size_bytes += len(encoded)
             yield len(encoded) // BYTES_PER_COST
         stored.size_bytes, stored.changed_bytes = size_bytes, 0
@@ -221,27 +304,41 @@ class ObjectStore:
 
     def freeze(self, known: Versions) -> Iterator[Piece]:
         """Return a copy, as of now, of the objects with changes beyond `known`. Pieces are made as they are pulled."""
+        if not covers(known, self.horizon.floor):  # only a complete copy shows which objects were purged
+            known = {}
+        horizon = Horizon(is_complete=not known)
+        horizon.merge(self.horizon)
         frozen = _Frozen({id: each for id, each in self.objects.items() if not (known and covers(known, each.marks))})
         self._frozen.add(frozen)
-        return pieces_of(frozen, dict(self.seen), self.limits.message_bytes)
+        return pieces_of(frozen, dict(self.seen), self.limits.message_bytes, horizon)
 
-    def merge_copy(self, objects: list[Copied], seen: Versions) -> Generator[int, None, ActorReused | None]:
+    def merge_copy(self, objects: list[Copied], seen: Versions, horizon: Horizon) -> Steps[ActorReused | None]:
         """Merge all objects of a copy that holds the changes up to `seen`. Empties `objects`.
 
         If a running process was cloned, an object may be impossible to merge. It is left out, and its error returned.
         """
         self.is_whole, clash = False, None
+        absent = dict(self.objects) if horizon.is_complete else {}
         while objects:
             copied = objects.pop()
+            absent.pop((copied.name, copied.state.kind.NAME), None)
             try:
-                stored = self._merge(copied.name, copied.state)
+                yield from self._merge_copied(copied, horizon)
             except ActorReused as error:
                 clash = error
-                continue
-            advance(stored.marks, copied.marks)
-            stored.changed_bytes += stored.size_bytes
-            stored.size_bytes = copied.size_bytes
-            yield stored.walking_cost
+        for (name, _), stored in absent.items():
+            yield from self._merge_copied(Copied(name, Delta(type(stored.replica), {}), {}, 0), horizon)
         advance(self.seen, seen)
+        self.horizon.merge(horizon)
         self.is_whole = True
         return clash
+
+    def _merge_copied(self, copied: Copied, horizon: Horizon) -> Work:
+        """Merge one object of a copy whose source has `horizon`."""
+        id = (copied.name, copied.state.kind.NAME)
+        stored = self.objects.get(id) or self._empty(id[1])
+        self._before_change(id)
+        yield from stored.merge_copy(copied, self.horizon, horizon)
+        self.objects[id], self.unswept[id] = stored, None
+        self._classify(id, stored)
+        yield stored.walking_cost

@@ -8,7 +8,10 @@ from itertools import chain
 from reprlib import repr as shortened
 from typing import Any, Final
 
+import msgspec
+
 from aegis_replication.crdt import CausalContext, Read, Replica
+from aegis_replication.crdt._incremental import Steps, batches
 from aegis_replication.crdt.kernel import kind_named
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import HybridTimestamp
@@ -32,6 +35,20 @@ def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
         raise InvalidArgument("a value is nested too deeply, or holds itself: give a flatter one")
     tag, parts = _take_apart(value)
     return [tag, *[each if type(each) is str else pack(each, depth - 1) for each in parts]]
+
+
+def encode_in_steps(value: Any) -> Steps[bytes]:
+    """Return `pack(value)` as msgpack, with a bounded amount of work in each step."""
+    if not isinstance(value, list | tuple | set | dict | Read):
+        return msgspec.msgpack.encode(pack(value))
+    tag, parts = _take_apart(value)
+    body, length = bytearray((tag,)), 1
+    for batch in batches(parts):
+        for each in batch:
+            body += msgspec.msgpack.encode(pack(each)) if type(each) in _SCALARS else (yield from encode_in_steps(each))
+        length += len(batch)
+        yield 1
+    return (bytes((0x90 + length,)) if length < 16 else b"\xdd" + length.to_bytes(4)) + body  # an array's header
 
 
 def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Final, Literal, TypeAlias
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.objects.methods import COUNTING, Call, Path, encode_call
+from aegis_replication._core.objects.methods import COUNTING, DELETE, Call, Path, encode_call
 from aegis_replication._core.objects.requests import Changing, Open, Query, Reading, Update, Wait
 from aegis_replication._core.objects.store import ObjectId
 from aegis_replication._core.objects.values import unpack
@@ -103,7 +103,7 @@ class BusyClient(ObjectClient):
                 self.node = random.choice(self._cluster.nodes)
             if self.refusals > _REFUSALS_MAX:
                 self.known, self.refusals, self._view = {}, 0, SessionView(self._tally)
-            step = random.choice((self._increment, self._change_set, self._change_other, self._read))
+            step = random.choice((self._increment, self._change_set, self._change_other, self._recreate, self._read))
             if wrong := (yield from step()):
                 raise InvariantBroken("a read shows what its session and level demand", f"at {self.node}, {wrong}")
 
@@ -144,6 +144,17 @@ class BusyClient(ObjectClient):
             yield from self.update(("ORMap", "ORMap"), *call, path=((key, kind),))
         else:
             yield from self.update((kind if random.random() < 0.9 else "contested", kind), *call)
+
+    def _recreate(self) -> Script:
+        """Update or delete one of a few objects, whose names are reused for other types."""
+        random = self._random
+        kind, *call = random.choice(
+            (("PNCounter", "increment"), ("ORSet", "add", random.choice("xyz")), ("Text", "append", "x"))
+        )
+        name = random.choice((f"brief {kind}", f"brief {kind}", "brief"))
+        yield from self.update((name, kind), *call)
+        if random.random() < 0.4:
+            yield from self.update((name, kind), DELETE)
 
     def _read(self) -> Script:
         """Read the set or the counter, now and then after a majority was asked. Returns what is wrong, if anything."""

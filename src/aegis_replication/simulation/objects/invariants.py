@@ -2,37 +2,44 @@
 
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
-from aegis_replication._core.objects.methods import type_of
+from aegis_replication._core.objects.lifecycle import COLLECTOR
 from aegis_replication._core.objects.records import Piece, Run, decode_change, decode_records
 from aegis_replication._core.objects.requests import Answer
-from aegis_replication._core.objects.service.gossip import Found, Seen, decode_gossip
+from aegis_replication._core.objects.service.gossip import Found, Report, Seen, decode_gossip
 from aegis_replication._core.objects.store import ObjectId
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
-from aegis_replication.crdt import Replica
-from aegis_replication.errors import InvariantBroken
+from aegis_replication.errors import IncompatibleVersion, InvalidArgument, InvariantBroken
 from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.objects.model import ObjectModel, content_of
 from aegis_replication.storage.base import FORMAT_OBJECTS
 
 
 class ObjectWatch(InvariantChecker):
     """Checks objects instead of Raft groups."""
 
-    __slots__ = ("_changes", "_copies", "durable")
+    __slots__ = ("_changes", "_collections", "_copies", "_flushed", "_folded", "_inexact", "_observed", "durable")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.durable: defaultdict[NodeId, Versions] = defaultdict(dict)  # the changes that each disk surely holds
         self._changes: dict[tuple[str, int], bytes] = {}  # all that were ever written, by actor and number
         self._copies: dict[NodeId, int] = {}  # that each process had merged when it was checked
+        self._flushed: defaultdict[NodeId, Versions] = defaultdict(dict)  # also on disks that were replaced since
+        # The changes of collectors and what they build on, newest first.
+        self._collections: defaultdict[ObjectId, list[tuple[Versions, Versions]]] = defaultdict(list)
+        self._observed: dict[tuple[str, int], Versions] = {}  # by each delete
+        self._folded: defaultdict[ObjectId, Versions] = defaultdict(dict)  # the actors that each object has retired
+        self._inexact: set[ObjectId] = set()  # deleted on an older disk, which may see a part of a folded total
 
     def on_recovered(self, host: Host, recovered: Mapping[GroupId, RecoveredGroup]) -> None:
         """Check that no earlier program would open a directory with objects."""
@@ -49,6 +56,7 @@ class ObjectWatch(InvariantChecker):
             detail = f"{host.node} had flushed {self.durable[host.node]}, and starts with {seen}"
             raise InvariantBroken("flushed changes outlast a crash", detail)
         self.durable[host.node] = dict(seen)
+        advance(self._flushed[host.node], seen)
         self.check_objects(host)
 
     def _check_copy(self, host: Host) -> None:
@@ -62,21 +70,52 @@ class ObjectWatch(InvariantChecker):
     def check_objects(self, host: Host) -> None:
         """Check that a node's objects are the join of exactly the changes that it says it has seen."""
         store = host.engine.open_objects().store
-        expected: dict[ObjectId, Replica] = {}
+        models: dict[ObjectId, ObjectModel] = {}
         for (actor, number), change in self._changes.items():
             if number <= store.seen.get(actor, 0):
-                name, delta = decode_change(change)
-                expected.setdefault((name, delta.kind.NAME), type_of(delta.kind)()).merge(delta)
-        for id in sorted({*expected, *store.objects}):
-            found = store.objects[id].replica if id in store.objects else None
-            if found is None or id not in expected or found.digest() != expected[id].digest():
-                detail = f"{host.node} has {found} as {id}, and the changes that it has seen make {expected.get(id)}"
+                name, delta, control = decode_change(change)
+                id = (name, delta.kind.NAME)
+                model = models.get(id) or models.setdefault(id, ObjectModel(id[1]))
+                model.add(actor, number, delta, control, self._observed.get((actor, number), {}))
+        for id in sorted({*models, *store.objects}):
+            found, expected = content_of(store.objects.get(id)), models[id].content() if id in models else None
+            if found != expected and not (id in self._inexact and self._folded[id]):
+                detail = f"{host.node} has {found} as {id}, and the changes that it has seen make {expected}"
                 raise InvariantBroken("equal changes make equal objects", detail)
+
+    def _check_new_change(self, host: Host, actor: str, number: int, change: bytes) -> None:
+        """Note what a delete has observed, and check that a collection waited for all members."""
+        name, delta, control = decode_change(change)
+        id, store = (name, delta.kind.NAME), host.engine.open_objects().store
+        if control is None:
+            return
+        if control.lifecycle.deleted:
+            host.disk.faults["object_deleted"] += 1
+            observed = self._observed[actor, number] = dict(control.lifecycle.deleted)
+            for collection, needs in self._collections[id]:
+                if covers(observed, collection):
+                    advance(observed, needs)
+            if not covers(store.seen, self._flushed[host.node]):
+                self._inexact.add(id)
+        if actor.startswith(COLLECTOR):
+            self._collections[id].insert(0, ({actor: number}, control.needs))
+            host.disk.faults["objects_collected"] += bool(delta.context or control.forget)
+            stable = {each: control.needs[each] for each in (*control.forget, *control.retired)}
+            advance(self._folded[id], {each: stable[each] for each in control.retired})
+            for node in host.engine.home.raft.configuration.members - {host.node}:
+                if not covers(self._flushed[node], stable):
+                    raise InvariantBroken("collection waits for every member", f"{node} lacks some of {stable}")
+            for each in self.hosts.values():
+                if each.is_up and each.engine.open_objects().store.actor in control.retired:
+                    raise InvariantBroken("only ended processes are retired", f"{each.node} still runs")
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         """Check that numbers of changes are used once, and that a node tells only of durable changes."""
         for run in [each for write in effects.writes for each in _records_of(write) if isinstance(each, Run)]:
             for number, change in enumerate(run.changes, run.first):
+                if (run.actor, number) not in self._changes:
+                    with suppress(InvalidArgument, IncompatibleVersion):  # a change of a later program
+                        self._check_new_change(host, run.actor, number, change)
                 if self._changes.setdefault((run.actor, number), change) != change:
                     raise InvariantBroken("each process has its own name", f"change {number} of {run.actor} twice")
         told: Versions = {}
@@ -98,6 +137,7 @@ class ObjectWatch(InvariantChecker):
         """Note the changes that a disk holds now."""
         for record in _records_of(write):
             advance(self.durable[host.node], _versions_in(record))
+            advance(self._flushed[host.node], _versions_in(record))
 
     def on_snapshot(self, host: Host, group: GroupId, meta: SnapshotMeta) -> None:
         """Count a snapshot."""
@@ -114,7 +154,7 @@ def _versions_in(told: object) -> Versions:
     match told:
         case Run():
             return {told.actor: told.last}
-        case Seen() | Piece():
+        case Seen() | Piece() | Report():
             return told.seen or {}
         case Found():
             return {run.actor: run.last for run in told.runs} | _versions_in(told.piece)

@@ -17,6 +17,7 @@ from aegis_replication.simulation.objects.cluster import ObjectCluster
 OBJECTS_COUNTED: Final = (
     *("message_dropped", "message_duplicated", "message_delayed", "partition", "partition_one_way", "crash"),
     *("crash_in_call", "older_copy", "node_behind", "objects_copied", "objects_saved"),
+    *("object_deleted", "objects_collected"),
 )
 """Every kind of fault that the report of a run with objects counts."""
 
@@ -41,6 +42,10 @@ class ObjectRun(Run):
             unflushed_bytes=random.choice((500, 1_000_000)),
             sessions=random.choice((2, 100, 100)),
             step_cost=random.choice((1, 4, 128)),
+            collect_ms=random.choice((40.0, 200.0)),
+            grace_ms=random.choice((0.0, 300.0)),
+            garbage_dots=1,
+            ended_actors=2,
         )
         self.cluster = ObjectCluster(
             _NODES,
@@ -68,6 +73,10 @@ class ObjectRun(Run):
         while cluster.clock.now_ms < self._until_ms:
             cluster.run(random.uniform(50.0, 600.0))
             self._start_nodes(0.6)
+            if random.random() < 0.15:  # garbage is collected only while all members are reachable
+                cluster.network.heal()
+                self._start_nodes(1.0)
+                cluster.run(1_500.0)
             random.choice((self._cut, self._crash, self._crash, self._use_older_disk))(random.choice(cluster.nodes))
 
     def heal(self) -> None:

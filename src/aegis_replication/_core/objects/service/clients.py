@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication._core.objects import methods
+from aegis_replication._core.objects import methods, reads
 from aegis_replication._core.objects.records import BYTES_PER_COST, Work, digest_of
 from aegis_replication._core.objects.requests import (
     LEAVE_MS,
@@ -32,12 +32,13 @@ from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.service.transfers import Transfers
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectStore
-from aegis_replication._core.objects.values import pack
 from aegis_replication._core.objects.version_vectors import covers
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication.crdt import CausalContext, Delta
+from aegis_replication.crdt._incremental import state_of
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -205,11 +206,11 @@ class Clients:
         stored = self._store.find(query.name, query.kind)
         call = methods.decode_call(query.call)
         if call.method == "digest":
-            return Answer((yield from digest_of(stored.replica.delta())), stored.marks)
-        yield from methods.prepare(stored.replica, call)
-        result = msgspec.msgpack.encode(pack(methods.query(stored.replica, call)))
-        if call.method not in methods.LOOKUPS or query.kind == "ORMap":
-            yield stored.walking_cost
+            state = state_of(stored.replica)
+            if self._store.horizon.floor:  # nodes may differ in which removed dots they still list
+                state = Delta(state.kind, state.store, CausalContext())
+            return Answer((yield from digest_of(state)), stored.marks)
+        result = yield from reads.answer(stored, call)
         if len(result) > _RESULT_BYTES_MAX:
             raise LimitExceeded(f"the value of object {query.name!r}", len(result), _RESULT_BYTES_MAX)
         return Answer(msgspec.Raw(result), stored.marks)

@@ -20,7 +20,7 @@ from aegis_replication._core.objects.version_vectors import Number, Versions, ad
 from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
 
 ROUND_MS: Final = 1000.0
-_SILENT_MS: Final = 3 * ROUND_MS  # nothing is pushed to a peer that has said nothing for so long
+SILENT_MS: Final = 3 * ROUND_MS  # nothing is pushed to a peer that has said nothing for so long
 _RETRY_MS: Final = (200.0, 400.0, 800.0, 800.0)  # after each Wanted without an answer; then the fetch is given up
 _COPY_TRIES: Final = 12  # for one piece of a copy, which would have to begin again
 _FORGET_MS: Final = 15 * ROUND_MS  # until a silent peer is forgotten, and a copy that nobody fetches
@@ -52,7 +52,22 @@ class Found(msgspec.Struct, array_like=True, tag=5):
     copy: Number = 0  # the number of the piece's copy
 
 
-decode_gossip: Final = msgspec.msgpack.Decoder(Run | Seen | Wanted | Found).decode
+class Probe(msgspec.Struct, array_like=True, tag=6):
+    """The collector's request for a Report."""
+
+    number: Number
+
+
+class Report(msgspec.Struct, array_like=True, tag=7):
+    """Answers a Probe with the changes on the sender's disk, its actor, and the members that it knows."""
+
+    probe: Number
+    seen: Versions
+    actor: str
+    members: list[NodeId]
+
+
+decode_gossip: Final = msgspec.msgpack.Decoder(Run | Seen | Wanted | Found | Probe | Report).decode
 
 
 class _Copy(msgspec.Struct):
@@ -72,6 +87,7 @@ class Peer(msgspec.Struct):
     seen: Versions = {}  # as far as it has said
     answer: Seen = msgspec.field(default_factory=lambda: Seen({}))  # to the latest question that it has answered
     copy: _Copy | None = None
+    report: Report | None = None  # until the collector takes it
     compared_ms: float = -inf  # when the changes that it lacks were last weighed against a copy
     paused_until_ms: float = 0.0  # nothing is fetched from it before
 
@@ -97,6 +113,7 @@ class Gossip:
     __slots__ = (
         "_fetch",
         "_log",
+        "_members",
         "_own",
         "_random",
         "_round_due_ms",
@@ -108,7 +125,15 @@ class Gossip:
         "question",
     )
 
-    def __init__(self, store: ObjectStore, log: OwnLog, random: Random, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        store: ObjectStore,
+        log: OwnLog,
+        random: Random,
+        warn: Callable[[str], None],
+        members: Callable[[], list[NodeId]],
+    ) -> None:
+        self._members = members
         self._store, self._log, self._random, self._warn = store, log, random, warn
         self.peers: dict[NodeId, Peer] = {}
         self._own: Run | None = None  # changes that aren't pushed yet
@@ -130,6 +155,10 @@ class Gossip:
             self._own = Run(self._store.actor, number, [])
         self._own.changes.append(change)
 
+    def announce(self) -> None:
+        """Have the version vector sent at once, so that peers fetch a change that isn't pushed."""
+        self._round_due_ms = 0.0
+
     def ask(self, connected: list[NodeId]) -> None:
         """Ask all peers which changes they have now."""
         self.question += 1
@@ -140,7 +169,7 @@ class Gossip:
         new = [node for node in connected if node not in self.peers]
         self.peers.update({node: Peer(now_ms) for node in new})
         if self._own is not None:
-            self._log.send([node for node in connected if now_ms - self.peers[node].heard_ms < _SILENT_MS], self._own)
+            self._log.send([node for node in connected if now_ms - self.peers[node].heard_ms < SILENT_MS], self._own)
             self._own = None
         is_round = now_ms >= self._round_due_ms
         if is_round:
@@ -195,6 +224,10 @@ class Gossip:
             return
         if isinstance(message, Seen):
             self._on_seen(source, peer, message)
+        elif isinstance(message, Probe):
+            self._log.send([source], Report(message.number, self._store.seen, self._store.actor, self._members()))
+        elif isinstance(message, Report):
+            peer.report, peer.seen = message, dict(message.seen)
         elif isinstance(message, Wanted):
             self._log.send([source], self._find(peer, message))
             yield self._store.limits.message_bytes // BYTES_PER_COST
@@ -227,7 +260,8 @@ class Gossip:
         if self._prefers_copy(peer, wanted.seen, lacked):
             return self._begin_copy(peer, wanted)
         runs, left_bytes = [], store.limits.message_bytes
-        for actor, first in lacked.items():
+        # In a fixed order, changes that must wait for those of a later actor could fill every answer.
+        for actor, first in self._random.sample([*lacked.items()], len(lacked)):
             # Each actor gets a share: the changes of one may be unreadable for the peer.
             run = store.history.run_from(actor, first, store.limits.message_bytes // len(lacked))
             if run is None:
@@ -285,9 +319,11 @@ class Gossip:
         for number, change in enumerate(run.changes, run.first):
             if store.is_next(run.actor, number):
                 try:
-                    stored = store.learn(run.actor, number, change)
+                    stored = yield from store.learn(run.actor, number, change)
                 except Exception as error:  # a change that ended its receivers would take the keys down with them
                     self._refuse(source, peer, error)
+                    return
+                if stored is None:
                     return
                 self._log.add_change(run.actor, number, change)
                 yield from store.after_learning(stored, change)

@@ -25,8 +25,13 @@ ReadPieces: TypeAlias = Callable[[EntryId], Iterable[bytes]]
 
 _TERM: Final = 1  # of all entries: nobody else writes to this group
 _encode: Final = msgspec.msgpack.Encoder().encode
-_HEAD: Final = _encode(("objects", 1, 0, 0))  # a snapshot's first piece: kind, format, and no sessions
+SNAPSHOT_HEAD: Final = _encode(("objects", 1, 0, 0))  # a snapshot's first piece: kind, format, and no sessions
 _PIECE: Final = msgspec.msgpack.Decoder(Piece)
+
+
+def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
+    """Return the meta of a snapshot of the objects of `node` that ends with entry `index`."""
+    return SnapshotMeta(_TERM, index, 0, Configuration((node,)).encode(), 0)
 
 
 class OwnLog:
@@ -87,11 +92,11 @@ class OwnLog:
         Raises InvalidArgument or IncompatibleVersion, with nothing merged, if a part is unreadable; ActorReused if an
         object had to be left out.
         """
-        objects, seen = yield from read_copy(pieces)
+        objects, seen, horizon = yield from read_copy(pieces)
         for piece in pieces[:-1]:
             self._records.append(piece)
             yield 1 + piece.size_bytes // BYTES_PER_COST
-        clash = yield from self._store.merge_copy(objects, seen)
+        clash = yield from self._store.merge_copy(objects, seen, horizon)
         self._records.append(pieces[-1])
         if clash:
             raise clash
@@ -163,8 +168,8 @@ class OwnLog:
     def save(self) -> None:
         """Take a snapshot that ends with the next entry. The store must not change before the next `write`."""
         self._is_saving, self._logged_bytes = True, 0
-        meta = SnapshotMeta(_TERM, self._index + 1, 0, Configuration((self._node,)).encode(), 0)
-        pieces = chain((_HEAD,), map(_encode, self._store.freeze({})))
+        meta = snapshot_meta(self._node, self._index + 1)
+        pieces = chain((SNAPSHOT_HEAD,), map(_encode, self._store.freeze({})))
         self._next.snapshot_requests.append(SaveSnapshot(OWN_GROUP, meta, pieces))
 
     def on_saved(self, meta: SnapshotMeta | None, size_bytes: int = 0) -> None:
@@ -195,14 +200,14 @@ class OwnLog:
         """Fill the store from a snapshot, unless that is damaged."""
         try:
             stream = iter(pieces(snapshot))
-            if next(stream, b"") != _HEAD:
+            if next(stream, b"") != SNAPSHOT_HEAD:
                 raise InvalidArgument("a snapshot of another format")
-            objects, seen = yield from read_copy(map(_PIECE.decode, stream))
+            objects, seen, horizon = yield from read_copy(map(_PIECE.decode, stream))
         except CorruptRecord as error:
             self.damage = error
         else:
             self._snapshot_bytes = sum(each.size_bytes for each in objects)
-            yield from self._store.merge_copy(objects, seen)
+            yield from self._store.merge_copy(objects, seen, horizon)
 
     def _replay(self, found: RecoveredGroup, saved: LogIndex) -> Work:
         """Merge the entries after `saved` into the store. Earlier entries only fill its history."""
@@ -228,7 +233,8 @@ class OwnLog:
         store = self._store
         for number, change in enumerate(run.changes, run.first):
             if store.is_next(run.actor, number):
-                yield from store.after_learning(store.learn(run.actor, number, change), change)
+                if stored := (yield from store.learn(run.actor, number, change)):
+                    yield from store.after_learning(stored, change)
             elif number <= store.seen.get(run.actor, 0):
                 store.history.add(run.actor, number, change)
         yield 1

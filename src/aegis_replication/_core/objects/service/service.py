@@ -10,6 +10,7 @@ from typing import Any, Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.records import Work
 from aegis_replication._core.objects.service.clients import Clients
+from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.gossip import Gossip
 from aegis_replication._core.objects.service.own_log import OwnLog, ReadPieces
 from aegis_replication._core.objects.service.waits import Waits
@@ -19,7 +20,7 @@ from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import Event, Persisted, Received, Requested, SnapshotFailed, SnapshotSaved
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication.log import RecoveredGroup
+from aegis_replication.log import FORMAT_COORDINATION, RecoveredGroup
 
 _JOB_BYTES: Final = 512  # what a queued request or message counts for, beside its body
 _LONG_STEP_COST: Final = 256  # no further step follows such a one in the same turn
@@ -48,6 +49,7 @@ class ObjectService:
         "_waits",
         "_warn_ms",
         "_warnings",
+        "collector",
         "gossip",
         "is_loading",
         "log",
@@ -59,9 +61,10 @@ class ObjectService:
         self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
     ) -> None:
         self._home = home
-        self.store = ObjectStore(new_actor(random), limits or ObjectLimits())
+        self.store = ObjectStore(new_actor(random), limits or ObjectLimits(), self._is_upgraded)
         self.log = OwnLog(home.node, self.store)
-        self.gossip = Gossip(self.store, self.log, random, self._warn)
+        self.gossip = Gossip(self.store, self.log, random, self._warn, lambda: self.collector.members())
+        self.collector: Collector = Collector(home, self.store, self.log, self.gossip)
         self._waits = Waits(home.node, self.store, self.log, self.gossip)
         self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random, departure)
         self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
@@ -124,7 +127,7 @@ class ObjectService:
     @property
     def deadline_ms(self) -> float:
         """When the engine must call `collect` at the latest."""
-        return min(self.gossip.due_ms, self._waits.due_ms) if self._may_speak else inf
+        return min(self.gossip.due_ms, self._waits.due_ms, self.collector.due_ms) if self._may_speak else inf
 
     @property
     def _may_speak(self) -> bool:
@@ -145,6 +148,8 @@ class ObjectService:
             has_news = self.gossip.has_news
             self.gossip.advance(connected, home.now_ms, has_capacity=not home.full)
             self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_news=has_news)
+            if sweep := self.collector.advance(connected):
+                self._jobs.append((sweep, 0))
         self.log.write(effects)
         for durable in self.log.release():
             effects.replies += durable.replies
@@ -152,6 +157,10 @@ class ObjectService:
             effects.snapshot_requests += durable.snapshot_requests
         effects.changes += self._warnings
         self._warnings = []
+
+    def _is_upgraded(self) -> bool:
+        """Return whether the cluster's entry format allows deletes and garbage collection."""
+        return self._home.raft.configuration.format >= FORMAT_COORDINATION
 
     def _connected(self) -> list[NodeId]:
         """Return the connected peers whose program knows objects."""
@@ -185,7 +194,9 @@ class ObjectService:
         """Return the status of the node's objects for operators."""
         store = self.store
         return {
-            "count": len(store.objects),
+            "count": len(store.objects) - len(store.deleted),
+            "tombstones": len(store.deleted),
+            "collection_waits_for": self.collector.waiting_for(),
             "changes": sum(store.seen.values()),
             "actors": len(store.seen),
             "history_bytes": store.history.size_bytes,

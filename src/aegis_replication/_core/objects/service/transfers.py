@@ -8,12 +8,13 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication._core.objects.records import Piece, Work
+from aegis_replication._core.objects.lifecycle import Horizon
+from aegis_replication._core.objects.records import Piece, Work, metadata_in
 from aegis_replication._core.objects.requests import Export, Import
 from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.store import ObjectStore
 from aegis_replication._core.objects.version_vectors import covers
-from aegis_replication.errors import LimitExceeded, Overloaded, Unavailable
+from aegis_replication.errors import InvalidArgument, LimitExceeded, Overloaded, Unavailable
 
 TRANSFERS_MAX: Final = 4
 IDLE_MS_MAX: Final = 30_000.0
@@ -61,6 +62,11 @@ class Transfers:
             return
         if size_bytes > _PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of an import", size_bytes, _PIECE_BYTES_MAX)
+        try:
+            self._check_mergeable(piece)
+        except InvalidArgument:
+            self._open.pop(request.transfer, None)
+            raise
         transfer = self._find(request.transfer, piece.position, now_ms)
         if piece.position != len(transfer.pieces):
             return
@@ -71,6 +77,19 @@ class Transfers:
         if transfer.is_over:
             del self._open[request.transfer]
             yield from self._log.take_copy(transfer.pieces)
+
+    def _check_mergeable(self, piece: Piece) -> None:
+        """Raise InvalidArgument if a member couldn't read a piece, or if garbage collection rules out the merge."""
+        store, horizon = self._store, Horizon()
+        for _, encoded, _ in piece.slices:
+            if metadata := metadata_in(encoded):
+                store.check_upgraded("an export with deleted or collected objects")
+                horizon = metadata if isinstance(metadata, Horizon) else horizon
+        if piece.seen is not None and store.horizon.conflicts(store.seen, horizon, piece.seen):
+            raise InvalidArgument(
+                "the export and this cluster diverged before a garbage collection, so a merge could bring back deleted "
+                "data or count twice. Nothing was imported: import it into a new cluster, and copy the values you need"
+            )
 
     def forget_idle(self, now_ms: float) -> None:
         """Forget the transfers whose clients ask no more."""

@@ -82,7 +82,9 @@ class Waits:
 
     def _end_if_changed(self, waiter: _Waiter, id: ObjectId, now_ms: float) -> bool:
         """Answer a watcher if its object has changed or its time is over; return whether it was answered."""
-        if not covers(waiter.request.marks, self._store.marks_of(id)):
+        shown, marks = waiter.request.marks, self._store.marks_of(id)
+        was_purged = bool(shown) and not marks and covers(self._store.horizon.floor, shown)
+        if was_purged or not covers(shown, marks):
             return self._end(waiter, Answer())
         return now_ms >= waiter.until_ms and self._end(waiter, Answer([]))
 

@@ -1,0 +1,232 @@
+"""Garbage collection of objects, which the member with the lowest name does for all.
+
+A *round* establishes a stable cut: every member has confirmed the cut, and this node has all that they had when they
+did. No update that is concurrent with the cut is then still to come. What the collector removes, it removes by changes
+that are logged and spread like updates.
+"""
+
+from math import inf
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.lifecycle import COLLECTOR, NEW, Control, Lifecycle
+from aegis_replication._core.objects.records import Work, encode_change
+from aegis_replication._core.objects.service.gossip import SILENT_MS, Gossip, Probe, Report
+from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.store import ObjectId, ObjectStore
+from aegis_replication._core.objects.stored import Stored
+from aegis_replication._core.objects.version_vectors import Versions, covers
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.crdt import CausalContext, Delta
+from aegis_replication.crdt._garbage import Garbage, actors_in_use
+from aegis_replication.crdt._incremental import Steps, state_of
+
+_PROBES_PER_INTERVAL: Final = 4
+_PAUSE_MS_PER_COST: Final = 0.25  # after a sweep, so that large objects are searched less often
+_URGENT_FACTOR: Final = 4  # times `ended_actors`, or of an object's size to its limit: no grace period is given
+
+
+class _Round(msgspec.Struct):
+    """An attempt to make `cut` stable."""
+
+    number: int
+    members: list[NodeId]
+    cut: Versions
+    begun_ms: float
+    reports: dict[NodeId, Report] = {}  # each peer's first one that confirms the cut
+    ended: set[str] = set()  # once the cut is stable: its actors that no member runs any more
+    unswept: list[ObjectId] | None = None  # once the cut is stable
+
+
+class _Plan(msgspec.Struct):
+    """The collection of one object, which takes several rounds."""
+
+    cut: CausalContext
+    ended: set[str]
+    generation: int
+    due_ms: float  # the end of the grace period for read contexts
+    fenced: Versions | None = None  # the object's changes, up to the one that refuses older contexts
+
+
+class Collector:
+    """Runs rounds while objects change, and sweeps those objects after each."""
+
+    __slots__ = ("_due_ms", "_gossip", "_home", "_is_sweeping", "_log", "_number", "_plans", "_round", "_store")
+
+    def __init__(self, home: Replica, store: ObjectStore, log: OwnLog, gossip: Gossip) -> None:
+        self._home, self._store, self._log, self._gossip = home, store, log, gossip
+        self._number = gossip.question  # random, so that no report to an earlier process fits
+        self._round: _Round | None = None
+        self._plans: dict[ObjectId, _Plan] = {}
+        self._due_ms = home.now_ms + store.limits.collect_ms
+        self._is_sweeping = False
+
+    @property
+    def due_ms(self) -> float:
+        """When the next probe is due. Gossip's timer suffices to begin a round."""
+        return self._due_ms if self._round and self._round.unswept is None else inf
+
+    def members(self) -> list[NodeId]:
+        """Return the nodes that may update objects: voters and learners."""
+        return sorted(self._home.raft.configuration.members)
+
+    def waiting_for(self) -> list[NodeId]:
+        """Return the members that hold up collection: silent ones, and those that don't confirm the cut."""
+        since_ms, peers, round = self._home.now_ms - SILENT_MS, self._gossip.peers, self._round
+        late = self._missing(round) if round and round.begun_ms < since_ms else []
+        others = [node for node in self.members() if node != self._home.node and self._store.objects]
+        return [node for node in others if node in late or node not in peers or peers[node].heard_ms < since_ms]
+
+    def advance(self, connected: list[NodeId]) -> Work | None:
+        """Begin or continue a round. Once its cut is stable, return the next job of the sweep."""
+        store, now_ms = self._store, self._home.now_ms
+        if self._is_sweeping or (self._round is None and now_ms < self._due_ms):
+            return None
+        if self._round is None or not self._is_valid(self._round):
+            self._number += 1
+            self._round = _Round(self._number, self.members(), dict(store.seen), now_ms)
+            if not self._is_valid(self._round) or not (store.unswept or self._plans):
+                self._round, self._due_ms = None, now_ms + store.limits.collect_ms
+                return None
+        round = self._round
+        if round.unswept is None:
+            if not self._is_stable(round):
+                if now_ms >= self._due_ms:
+                    self._due_ms = now_ms + store.limits.collect_ms / _PROBES_PER_INTERVAL
+                    self._log.send([each for each in self._missing(round) if each in connected], Probe(round.number))
+                return None
+            round.ended = self._ended(round)
+            round.unswept, store.unswept = [*(store.unswept | self._plans)], {}
+            self._due_ms = now_ms + store.limits.collect_ms
+        self._is_sweeping = True
+        return self._sweep(round, round.unswept)
+
+    def _is_valid(self, round: _Round) -> bool:
+        """Return whether the members are still those of `round`, and this node can collect for them."""
+        home = self._home
+        if round.members == self.members() and round.members[:1] == [home.node] and not home.full:
+            return self._store.can_collect()
+        self._store.unswept.update(dict.fromkeys(round.unswept or ()))
+        return False
+
+    def _missing(self, round: _Round) -> list[NodeId]:
+        """Return the peers that haven't confirmed the cut, or have changes that this node lacks."""
+        seen, reports = self._store.seen, round.reports
+        return [node for node in round.members[1:] if node not in reports or not covers(seen, reports[node].seen)]
+
+    def _is_stable(self, round: _Round) -> bool:
+        """Take the peers' new reports, and return whether the cut is stable."""
+        for node, peer in self._gossip.peers.items():
+            report, peer.report = peer.report, None
+            if report and self._confirms(round, report):
+                kept = round.reports.get(node)
+                if kept is None or kept.actor != report.actor:  # a restart on an older disk may have lost changes
+                    round.reports[node] = report
+        return not self._missing(round)
+
+    def _confirms(self, round: _Round, report: Report) -> bool:
+        """Return whether a report confirms the cut. Its sender must know of no other member."""
+        return (report.probe, report.members) == (round.number, round.members) and covers(report.seen, round.cut)
+
+    def _ended(self, round: _Round) -> set[str]:
+        """Return the actors whose processes have ended, and whose changes are all in the cut."""
+        seen, running = self._store.seen, {self._store.actor, *(each.actor for each in round.reports.values())}
+        complete = [actor for actor, last in round.cut.items() if seen[actor] == last]
+        return {actor for actor in complete if actor.removeprefix(COLLECTOR) not in running}
+
+    # --- sweeping ---
+
+    def _sweep(self, round: _Round, unswept: list[ObjectId]) -> Work:
+        """Sweep a few objects, so that clients are served in between."""
+        spent = 0
+        while unswept and spent < self._store.limits.step_cost and self._is_valid(round):
+            for cost in self._sweep_object(round, unswept.pop()):
+                spent += cost
+                yield cost
+            spent += 1
+            yield 1
+        self._due_ms += spent * _PAUSE_MS_PER_COST
+        self._round, self._is_sweeping = round if unswept else None, False
+
+    def _sweep_object(self, round: _Round, id: ObjectId) -> Work:
+        """Take the collection of one object as far as the stable cut allows."""
+        store, plan = self._store, self._plans.pop(id, None)
+        if (stored := store.objects.get(id)) is None:
+            return
+        if not stored.exists:
+            if covers(round.cut, stored.marks):
+                yield from self._emit(id, forget={*stored.marks}, retired=round.ended & stored.marks.keys())
+            else:
+                store.unswept[id] = None
+            return
+        if plan and plan.fenced and covers(round.cut, plan.fenced):
+            yield from self._compact(id, stored, plan.cut, plan.ended & round.ended)
+            if state_of(stored.replica).context == plan.cut:
+                return
+            plan = None
+        if plan := plan or (yield from self._plan(round, id, stored)):
+            self._plans[id] = plan
+            if not plan.fenced and (self._home.now_ms >= plan.due_ms or self._is_filling_up(stored)):
+                yield from self._emit(id, lifecycle=Lifecycle(fence=plan.generation))
+                plan.fenced = dict(stored.marks)
+
+    def _is_filling_up(self, stored: Stored) -> bool:
+        """Return whether an object is so large that its garbage could soon make it refuse updates."""
+        return _URGENT_FACTOR * stored.likely_bytes > self._store.limits.object_bytes
+
+    def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
+        """If an object has enough garbage, begin a new generation of it and return the plan."""
+        limits, state = self._store.limits, state_of(stored.replica)
+        garbage = Garbage(state.kind, state.context)
+        yield from garbage.find(state.store)
+        ended = spare = round.ended.intersection([*stored.marks, *state.context.actors])
+        if len(ended) >= limits.ended_actors and not stored.fold(ended):
+            spare = yield from self._unused(stored, ended)
+        least_dots = 1 if garbage.has_orphans or stored.size_bytes > limits.object_bytes else limits.garbage_dots
+        if garbage.dot_count < least_dots and len(spare) < limits.ended_actors:
+            return None
+        grace_ms = 0.0 if len(spare) >= _URGENT_FACTOR * limits.ended_actors else limits.grace_ms
+        plan = _Plan(state.context.copy(), ended, sum(self._store.seen.values()), self._home.now_ms + grace_ms)
+        yield from self._emit(id, lifecycle=Lifecycle(generation=plan.generation))
+        return plan
+
+    def _compact(self, id: ObjectId, stored: Stored, cut: CausalContext, ended: set[str]) -> Work:
+        """Remove an object's garbage below the stable `cut`, and the `ended` actors that it no longer needs."""
+        garbage = Garbage(type(stored.replica), cut)
+        yield from garbage.find(state_of(stored.replica).store)
+        for delta in garbage.deltas:
+            yield from self._emit(id, delta)
+        if len(ended) >= self._store.limits.ended_actors:
+            if folded := stored.fold(ended):
+                yield from self._emit(id, folded, retired={*folded.context.actors})
+            if unused := (yield from self._unused(stored, ended)):
+                yield from self._emit(id, forget=unused, retired=unused)
+        yield from self._store.measure(stored)
+
+    def _unused(self, stored: Stored, ended: set[str]) -> Steps[set[str]]:
+        """Return the `ended` actors that an object can forget. One writer stays, to show that the object exists."""
+        used = yield from actors_in_use(type(stored.replica), state_of(stored.replica).store)
+        writers = stored.lifecycle.writers(stored.marks)
+        return ended - used - {max(ended.intersection(writers), default="")}
+
+    def _emit(
+        self,
+        id: ObjectId,
+        delta: Delta | None = None,
+        *,
+        lifecycle: Lifecycle = NEW,
+        forget: set[str] | None = None,
+        retired: set[str] | None = None,
+    ) -> Work:
+        """Apply and log a change that follows all changes of the object. Peers fetch it."""
+        store, actor = self._store, COLLECTOR + self._store.actor
+        stored, number, ended = store.objects[id], store.seen.get(actor, 0) + 1, sorted(retired or ())
+        needs = stored.marks | {each: store.seen[each] for each in ended}
+        control = Control(needs, lifecycle, sorted(forget or ()), ended)
+        change = encode_change(id[0], delta or Delta(type(stored.replica), {}), control)
+        yield from store.learn(actor, number, change)
+        self._log.add_change(actor, number, change)
+        self._gossip.announce()
+        yield 1 + len(change) // 64

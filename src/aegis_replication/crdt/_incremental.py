@@ -1,0 +1,177 @@
+"""Merges and reads of large replicas in short steps. A replica must not be used between the steps of one operation."""
+
+from collections.abc import Generator, Iterable, Iterator
+from heapq import merge as merge_sorted
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
+
+from aegis_replication.crdt import kernel
+from aegis_replication.crdt.counters import ResettableCounter, net
+from aegis_replication.crdt.delta import Delta, require_same
+from aegis_replication.crdt.kernel import CausalContext, Changes, Kind, Shape, Store, kind_named
+from aegis_replication.crdt.maps import ORMap
+from aegis_replication.crdt.replica import Replica
+from aegis_replication.crdt.sequence import List, Sequence
+from aegis_replication.crdt.values import canonical, thaw
+from aegis_replication.vector_clock import Dot
+
+T = TypeVar("T")
+Steps: TypeAlias = Generator[int, None, T]
+"""Incremental work with a result. Each step handles up to STEP_ENTRIES entries and yields 1."""
+
+STEP_ENTRIES: Final = 64
+_SORTED_AT_ONCE: Final = 2048
+_INDEXED_DOTS_MAX: Final = 1024  # of a delta that is merged in one step
+
+
+def batches(items: Iterable[T], size: int = STEP_ENTRIES) -> Iterator[list[T]]:
+    """Yield `items` in lists of at most `size`."""
+    rest = iter(items)
+    while batch := [*islice(rest, size)]:
+        yield batch
+
+
+def state_of(replica: Replica) -> Delta:
+    """Return a replica's state without copying it. The result changes with the replica."""
+    return Delta.of_parts(type(replica), replica._parts())
+
+
+def with_context(replica: Replica, context: CausalContext) -> Replica:
+    """Return a replica that takes over the store and the actor of `replica`, with another causal context."""
+    return replica._made(replica._parts()._replace(context=context), replica.actor)
+
+
+def merge(replica: Replica, delta: Delta) -> Steps[None]:
+    """Merge a delta without a stable cut into a replica without subscribers. An error changes nothing."""
+    kind, store, dot_count = type(replica), replica._store, len(delta.context)
+    if dot_count <= _INDEXED_DOTS_MAX and kind.SHAPE is Shape.FUN:
+        replica.merge(delta)
+        return
+    is_small = dot_count <= _INDEXED_DOTS_MAX and dot_count < len(store) // 4
+    if is_small and replica._index is None:
+        index: dict[Dot, Any] = {}
+        for batch in batches((dot, key) for key in store for dot, _ in kernel.entries(kind, {key: store[key]})):
+            index.update(batch)
+            yield 1
+        replica._index = index
+    if is_small and (kind.SHAPE is Shape.MAP or _touches_few(replica, delta)):
+        replica.merge(delta)
+        return
+    require_same(kind, replica._settings, delta.kind, delta.settings)
+    replica._check_actor(delta.context)
+    found = yield from _changes(kind, store, replica._context, delta.store, delta.context)
+    replica._index = None
+    for changes in found:
+        kernel.apply(kind, store, changes)
+        replica._notify_merged(changes, delta)
+        yield 1
+    replica._context.merge(delta.context)
+    replica._invalidate_caches()
+
+
+def _touches_few(replica: Replica, delta: Delta) -> bool:
+    """Return whether the fields of an indexed map that a delta changes are small enough for one step."""
+    fields = {*delta.store, *map((replica._index or {}).get, delta.context.dots())}
+    touched = {field: replica._store[field] for field in fields if field in replica._store}
+    return next(islice(kernel.entries(ORMap, touched), _INDEXED_DOTS_MAX, None), None) is None
+
+
+def _changes(
+    kind: type[Kind], mine: Store, my_context: CausalContext, theirs: Store, their_context: CausalContext
+) -> Steps[list[Changes]]:
+    """Return the result of `kernel.changes` in small parts."""
+    found: list[Changes] = []
+    for keys in batches(theirs | mine):
+        if kind.SHAPE is Shape.FIELDS:
+            for field in keys:
+                own, other = mine.get(field, {}), theirs.get(field, {})
+                below = yield from _changes(kind_named(field[0]), own, my_context, other, their_context)
+                found += [{field: each} for each in below]
+        else:
+            own, other = ({key: side[key] for key in keys if key in side} for side in (mine, theirs))
+            if changes := kernel.changes(kind, own, my_context, other, their_context):
+                found.append(changes)
+        yield 1
+    return found
+
+
+def live_dots(kind: type[Kind], store: Store) -> Steps[CausalContext]:
+    """Return the dots of all entries."""
+    dots = CausalContext()
+    for batch in batches((yield from _sorted(kernel.entries(kind, store)))):
+        for (actor, number), extent in batch:
+            dots.add_run(actor, number, number + extent - 1)
+        yield 1
+    return dots
+
+
+def value(replica: Replica) -> Steps[Any]:
+    """Return `replica.value()`."""
+    if isinstance(replica, ORMap):
+        return (yield from _map_value(replica))
+    if isinstance(replica, Sequence):
+        yield from (1 for _ in batches(replica.prepare(), 16))
+    result: Any
+    if isinstance(replica, List):
+        result = []
+        for elements in batches(replica._content):
+            result += map(thaw, elements)
+            yield 1
+    elif isinstance(replica, ResettableCounter):
+        result = 0
+        for batch in batches(replica._store.items()):
+            result += net(dict(batch))
+            yield 1
+    elif replica.SHAPE is Shape.MAP:
+        window = type(replica)()
+        result = window.value()
+        for batch in batches(replica._store.items()):
+            window._store = dict(batch)
+            result.update(window.value())
+            yield 1
+    else:
+        result = replica.value()
+    return result
+
+
+def _map_value(replica: ORMap) -> Steps[dict[Any, Any]]:
+    """Return the value of an ORMap."""
+    found: dict[Any, dict[str, Any]] = {}
+    for name, key in [*replica._store]:
+        if (content := (yield from field_value(replica, name, key))) is not kernel.GONE:
+            found.setdefault(key, {})[name] = content
+        yield 1
+    result = {}
+    for keys in batches((yield from in_order(found))):
+        for key in keys:
+            by_type = found.pop(key)
+            result[key] = dict(sorted(by_type.items())) if len(by_type) > 1 else by_type.popitem()[1]
+        yield 1
+    return result
+
+
+def field_value(replica: ORMap, name: str, key: Any) -> Steps[Any]:
+    """Return the value of an existing field of a map, or GONE if the field has no visible content."""
+    kind = kind_named(name)
+    assert issubclass(kind, Replica), f"{name} has no value"
+    view = replica._view((name, key))
+    if view is None:  # a view that the map kept for every field would double its memory
+        view = kind()
+        view._store, view._context = replica._store[name, key], replica._context
+    content = yield from value(view)
+    is_collection = kind.SHAPE is not Shape.FUN or isinstance(view, Sequence)
+    return content if (content if is_collection else view._store) else kernel.GONE
+
+
+def in_order(keys: Iterable[Any]) -> Steps[Iterator[Any]]:
+    """Return an iterator over distinct keys, sorted by their encoding."""
+    return (key for _, key in (yield from _sorted((canonical(key), key) for key in keys)))
+
+
+def _sorted(items: Iterable[Any]) -> Steps[Iterator[Any]]:
+    """Return an iterator over `items` in ascending order."""
+    runs = []
+    for batch in batches(items, _SORTED_AT_ONCE):
+        runs.append(sorted(batch))
+        yield 1 + len(batch) // STEP_ENTRIES
+    return iter(merge_sorted(*runs))
