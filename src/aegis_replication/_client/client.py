@@ -667,7 +667,7 @@ class Client(UsersClient, BackupClient):
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """If `node` is a member that answers and has objects, wait until another one has all its changes."""
         nodes = await ask_statuses(self._exchange, seconds_until(deadline) / 4, is_adaptive=True)
-        leaving = next((each for each in nodes if each.node == node and each.object_count), None)
+        leaving = next((each for each in nodes if each.node == node and each.has_object_changes), None)
         if leaving is None:
             return
         members = await self.members(timeout=seconds_until(deadline))

@@ -52,7 +52,7 @@ def backup(
 
     The leader saves a snapshot, which this command downloads while the cluster keeps running. FILE appears
     when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
-    A backup holds no CRDT objects: `aegis crdt export` saves those.
+    A backup holds keys, replicated classes, CRDT objects, leases and users.
 
     Parameters
     ----------
@@ -67,16 +67,16 @@ def backup(
     def size_bytes() -> int:
         return file.stat().st_size
 
-    async def main(shown: Progress) -> tuple[BackupHead, bool]:
+    async def main(shown: Progress) -> BackupHead:
         told = follow(shown, "backing up, bytes")
         async with target.connect() as database:
             head = await database.backup(file, overwrite=force, on_progress=told, timeout=within)
             shown.update(size_bytes())
             shown.end()
-            return head, any(node.object_count for node in await database.status(timeout=target.timeout))
+            return head
 
     with progress() as shown:
-        head, has_objects = run(main(shown))
+        head = run(main(shown))
     warn_of_misleading_name(file, "aegis restore")
     if format.output == "table" and head.shards:
         say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) as of one moment")
@@ -85,8 +85,8 @@ def backup(
     else:
         with report(f"{file} is written"):
             print_record({"path": str(file), "size_bytes": size_bytes(), **msgspec.structs.asdict(head)}, format.output)
-    if has_objects:
-        say(f"aegis: the cluster's CRDT objects are not in it. Save them too: aegis crdt export {file}.objects")
+    if missing := ", ".join(head.objects_missing):
+        say(f"aegis: {missing} didn't answer: updates of CRDT objects that no other node has are not in the backup")
     elif format.output == "table":
         say("  It holds all that was acknowledged before.")
 
@@ -105,7 +105,7 @@ def restore(
 ) -> None:
     """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
 
-    Existing data is never overwritten. Client sessions are restored; members, leases and CRDT objects are not.
+    Existing data is never overwritten. All data, users and client sessions are restored; members are not.
 
     Parameters
     ----------
@@ -146,6 +146,7 @@ def restore(
         if others:
             advice = f"Restore the same file on {others}, and start all of them with --peers"
         say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
+        say(f"  Restored from the backup: {restored.contents}.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
         with report(f"{data} is restored"):

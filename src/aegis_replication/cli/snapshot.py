@@ -12,6 +12,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
+from aegis_replication._server.offline.backup_contents import objects_in
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_record, print_rows, say, shown, text_or_base64
 from aegis_replication.errors import InvalidArgument
@@ -109,7 +110,8 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
         with BackupReader(str(path)) as backup:
             head = msgspec.structs.asdict(backup.head)
             facts = _facts(path, backup.head.group, backup.meta, backup.pieces(), backup.piece_count)
-            if shards := sorted(backup.parts.keys() - {backup.head.group}):
+            facts["objects"] = objects_in(backup)
+            if shards := backup.shards:
                 parts = [_facts(path, shard, backup.parts[shard].meta, backup.pieces(shard), 0) for shard in shards]
                 facts |= {name: sum(part[name] for part in parts) for name in ("keys", "sessions")}
             print_record({"type": "backup", "size_bytes": backup.size, **head, **facts}, format.output)

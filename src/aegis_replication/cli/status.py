@@ -98,7 +98,8 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
             say_notes(overview)
         for note in dict.fromkeys(each for row in rows for each in row["interventions"]):
             say(f"aegis: {note}")
-        for note in filter(None, (*differences, _held_back(rows), "" if is_sharded else _mixed_python(rows))):
+        held_up = (_held_back(rows), _collection_held_up(nodes))
+        for note in filter(None, (*differences, *held_up, "" if is_sharded else _mixed_python(rows))):
             say(f"aegis: {note}")
     for problem in problems:
         say(f"aegis: {problem}")
@@ -266,6 +267,14 @@ def _held_back(rows: list[dict[str, Any]]) -> str:
     ]
     behind += [f"{_named(row)} is unreachable" for row in rows if row not in known]
     return f"format {written} is written until all members support {written + 1}: {', '.join(behind)}" if behind else ""
+
+
+def _collection_held_up(nodes: list[dict[str, Any]]) -> str:
+    """Return a sentence with the members that hold up the garbage collection of objects; "" if there are none."""
+    absent = {member for node in nodes for member in node.get("objects", {}).get("collection_waits_for", ())}
+    if not absent:
+        return ""
+    return f"garbage collection of objects waits for {', '.join(sorted(absent))}: reconnect or remove absent members"
 
 
 def _mixed_python(rows: list[dict[str, Any]]) -> str:

@@ -141,6 +141,9 @@ class Delta(msgspec.Struct, eq=False, gc=False):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()
 
+    def __ne__(self, other: object) -> bool:
+        return not self == other  # a Struct doesn't derive this from __eq__
+
     __hash__ = None  # type: ignore[assignment]  # use digest() as a key
 
     def __repr__(self) -> str:

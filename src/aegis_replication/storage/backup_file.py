@@ -1,6 +1,7 @@
 """The file of a backup: a description, then a snapshot's file for each group. docs/data-files.md has its format.
 
 Format 1 holds the only group of a cluster. Format 2 holds a catalog and its shards, each after its length.
+Format 3 is like format 2, with or without shards, and ends with a snapshot of the CRDT objects.
 """
 
 import os
@@ -13,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, IncompatibleVersion, StorageError
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles, is_full
@@ -21,7 +22,7 @@ from aegis_replication.storage.output_file import resolve_output
 from aegis_replication.storage.snapshot_format import CHECKSUM, Framing, is_sealed, pack_head, seal
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 
-BACKUP_FORMAT_VERSION: Final = 2
+BACKUP_FORMAT_VERSION: Final = 3
 _MAGIC: Final = b"AEGISBAK"
 _HEAD = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
 _LENGTH = Layout("<Q")  # bytes of the snapshot that follows
@@ -42,6 +43,8 @@ class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     snapshot_bytes: int
     version: str  # of the program that wrote it
     shards: int = 0  # how many follow the catalog, which `node`, `group`, `term` and `index` are about; 0: no shards
+    has_objects: bool = False  # whether a snapshot of the CRDT objects comes last
+    objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
 
 
 class BackupWriter:
@@ -66,16 +69,17 @@ class BackupWriter:
     def begin(self, head: BackupHead) -> None:
         """Begin the file, and drop what was written before. Raises StorageError if it can't be written."""
         self.drop()
-        self._head = head
+        is_prefixed = head.has_objects and not head.shards  # the length of the only group is known in advance
+        self._head = msgspec.structs.replace(head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH.size)
         try:
             self._handle = self._files.open(self._aside, "create")
         except OSError as error:
             raise StorageError(f"{self._aside}: {error.strerror}: name a file that can be written") from None
         self._offset = self._synced = 0
-        self.append(_pack_description(head))
+        self.append(_pack_description(self._head) + (_LENGTH.pack(head.snapshot_bytes) if is_prefixed else b""))
 
     def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
-        """Begin the snapshot of the next group of a sharded cluster. Raises DiskFailed."""
+        """Begin the snapshot of the next group of a sharded cluster, or of the objects. Raises DiskFailed."""
         head = pack_head(group, meta, self._head.cluster)
         self._part_offset, self._framing = self._offset, Framing(head)
         self.append(_LENGTH.pack(0) + head)
@@ -136,11 +140,12 @@ class BackupWriter:
 
 
 def _pack_description(head: BackupHead) -> bytes:
-    """Return the first bytes of a backup. With shards their length doesn't depend on `snapshot_bytes`."""
+    """Return the first bytes of a backup. From format 2 on, their length doesn't depend on `snapshot_bytes`."""
     description = msgspec.json.encode(head)
-    if head.shards:
+    version = 3 if head.has_objects else 2 if head.shards else 1
+    if version > 1:
         description += b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
-    return seal(_HEAD.pack(_MAGIC, 2 if head.shards else 1, 0, len(description)) + description)
+    return seal(_HEAD.pack(_MAGIC, version, 0, len(description)) + description)
 
 
 class BackupPart(msgspec.Struct, frozen=True):
@@ -187,7 +192,7 @@ class BackupReader:
         head, start, parts = self.head, self._start, dict[GroupId, BackupPart]()
         while start < self.size:
             size = head.snapshot_bytes
-            if head.shards:
+            if head.shards or head.has_objects:
                 size = int.from_bytes(self._files.pread(self._handle, _LENGTH.size, start), "little")
                 if start + _LENGTH.size + size > self.size:
                     raise CorruptBackup(self.path, start, "the length of a snapshot", f"{size:,}")
@@ -199,7 +204,8 @@ class BackupReader:
                 raise CorruptBackup(self.path, start, f"a snapshot of its head's cluster {head.cluster}", of)
             start += size
         found = {group: part.meta.id for group, part in parts.items()}
-        if found.get(head.group) != (head.term, head.index) or len(parts) != head.shards + 1:
+        is_complete = len(parts) == 1 + head.shards + head.has_objects and (OWN_GROUP in parts) == head.has_objects
+        if found.get(head.group) != (head.term, head.index) or not is_complete:
             raise CorruptBackup(self.path, self._start, f"the snapshot of its head, {head}", f"{found}")
         return parts
 
@@ -226,6 +232,11 @@ class BackupReader:
     def meta(self) -> SnapshotMeta:
         """The meta of the only group or the catalog: its last entry, and who the members were."""
         return self.parts[self.head.group].meta
+
+    @property
+    def shards(self) -> list[GroupId]:
+        """The shards in the backup, in ascending order."""
+        return sorted(self.parts.keys() - {self.head.group, OWN_GROUP})
 
     @property
     def piece_count(self) -> int:

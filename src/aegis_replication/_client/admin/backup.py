@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.router import Router
@@ -55,7 +56,8 @@ class BackupClient:
             print(head.cluster, head.snapshot_bytes)
 
         The backup contains every write acknowledged before the call. Reads and writes continue during the backup.
-        `restore` creates a new cluster from the file.
+        `restore` creates a new cluster from the file. Users, leases and CRDT objects are included, except for updates
+        of objects that only an unreachable member has: `head.objects_missing` names such members.
 
         * `overwrite=True` replaces an existing file. A symbolic link is followed.
         * `on_progress` is called with the bytes copied so far and the total.
@@ -82,14 +84,14 @@ class BackupClient:
             found = self._router.new_call(wire.ADMIN, "make a backup", encode_admin(Members()), left)
             self._router.send(found)
             await found.future
+            objects = await self._fetch_objects(deadline)
             while True:
                 snapshot = _decode_made(await self._ask_leader("make a backup", b"", deadline))
-                head = await self._copy(snapshot, file, deadline, on_progress)
+                head = await self._copy(snapshot, objects, file, deadline, on_progress)
                 if head is None:
                     continue
                 try:
-                    await in_thread(file.finish)
-                    return head
+                    return await in_thread(objects.finish, file)
                 except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
                     if was_damaged:
                         raise StorageError(
@@ -100,18 +102,32 @@ class BackupClient:
             file.drop()
             raise
 
+    async def _fetch_objects(self, deadline: float) -> ObjectBackup:
+        """Return a snapshot of the CRDT objects."""
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await fetch_objects(self._exchange, self.timeout)
+        except TimeoutError:
+            raise DeadlineExceeded(_TIMED_OUT) from None
+
     async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the catalog and all shards to `file`."""
         from aegis_replication._client.admin.shard_backup import ShardBackup
 
+        objects = await self._fetch_objects(deadline)
         try:
             async with asyncio.timeout_at(deadline):
-                return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take()
+                return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take(objects)
         except TimeoutError:
             raise DeadlineExceeded(_TIMED_OUT) from None
 
     async def _copy(
-        self, snapshot: EntryId, file: BackupWriter, deadline: float, on_progress: OnBackup | None
+        self,
+        snapshot: EntryId,
+        objects: ObjectBackup,
+        file: BackupWriter,
+        deadline: float,
+        on_progress: OnBackup | None,
     ) -> BackupHead | None:
         """Copy the snapshot to `file`. None if the serving node dropped it or no longer leads: begin again."""
         head: BackupHead | None = None
@@ -124,7 +140,7 @@ class BackupClient:
             if head is None:
                 now_ms = time.time_ns() // 1_000_000
                 head = BackupHead(cluster, node, DATA_GROUP, snapshot.term, snapshot.index, now_ms, total, __version__)
-                await in_thread(file.begin, head)
+                await in_thread(file.begin, objects.describe(head))
             await in_thread(file.append, data)
             offset += len(data)
             if on_progress is not None:

@@ -12,6 +12,7 @@ import msgspec
 from aegis_replication import __version__
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId
 from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.admin.object_backup import ObjectBackup
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
@@ -61,14 +62,14 @@ class ShardBackup:
         self._pause_ms = PAUSE_MS
         self._remind_at = 0.0
 
-    async def take(self) -> BackupHead:
+    async def take(self, objects: ObjectBackup) -> BackupHead:
         """Write the file, and return its head. Raises Unavailable if the leaders can't be paused together."""
         give_up_at = self._loop.time() + self._seconds
         while True:
             head, shards = None, len(self._shards)
             try:
                 head = await self._freeze()
-                await self._copy(head)
+                await self._copy(objects.describe(head))
                 break
             except _TRANSIENT_ERRORS as error:
                 # A node that was lost during a long copy, or one split after another, doesn't use up the time.
@@ -82,7 +83,7 @@ class ShardBackup:
                 await self._ask_all(self._parts, Release(self._number), None)
             self._routes.refresh(ASK_SECONDS)
             await asyncio.sleep(_RETRY_SECONDS)
-        head = await in_thread(self._file.finish)
+        head = await in_thread(objects.finish, self._file)
         self._on_progress(head.snapshot_bytes, head.snapshot_bytes)
         return head
 

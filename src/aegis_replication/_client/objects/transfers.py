@@ -21,11 +21,17 @@ _MERGED_BYTES_PER_SECOND: Final = 100_000  # by a slow node
 
 async def export_objects(calls: ObjectCalls, consistency: str, node: str | None, seconds: float) -> bytes:
     """Return an export of one node's objects, with `seconds` for each step."""
-    what, transfer, now = "export objects", secrets.randbits(60), asyncio.get_running_loop().time
+    what, now = "export objects", asyncio.get_running_loop().time
     gathered = Wait("", "", "gathered", level_of(consistency), {}, WAIT_MS_MAX)
     await calls.reach(what, gathered, node_of(node), now() + seconds)
     if node is None:  # other calls may have made the client change its node meanwhile
         return await export_objects(calls, consistency, calls.last_node, seconds)
+    return encode_export(await fetch_copy(calls, what, node, seconds))
+
+
+async def fetch_copy(calls: ObjectCalls, what: str, node: str, seconds: float) -> list[Piece]:
+    """Return a copy of the objects of `node`, with `seconds` for each piece."""
+    transfer, now = secrets.randbits(60), asyncio.get_running_loop().time
     pieces: list[Piece] = []
     while not pieces or pieces[-1].seen is None:
         answer = await calls.read(what, Export("", transfer, len(pieces)), node, now() + seconds)
@@ -33,7 +39,7 @@ async def export_objects(calls: ObjectCalls, consistency: str, node: str | None,
             pieces.append(msgspec.convert(answer.result, Piece))
         except msgspec.ValidationError as error:
             raise ProtocolError(f"{what}: malformed answer of {node}: {error}") from None
-    return encode_export(pieces)
+    return pieces
 
 
 async def import_objects(calls: ObjectCalls, export: bytes, consistency: str, node: str | None, seconds: float) -> int:

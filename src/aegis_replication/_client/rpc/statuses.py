@@ -35,6 +35,11 @@ class NodeStatus(msgspec.Struct, frozen=True):
         """How many CRDT objects the node holds; 0 when it gave no answer."""
         return int(self.report.get("objects", {}).get("count", 0))
 
+    @property
+    def has_object_changes(self) -> bool:
+        """Whether the node has any update or delete of a CRDT object."""
+        return bool(self.report.get("objects", {}).get("changes"))
+
 
 async def ask_statuses(exchange: Exchange, seconds: float, *, is_adaptive: bool) -> tuple[NodeStatus, ...]:
     """Return one status of each node, ordered by name. Former addresses that don't answer are left out.

@@ -1,5 +1,6 @@
 """An export as bytes: a copy of all objects, with a format and a checksum. docs/data-files.md describes it."""
 
+from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
@@ -38,7 +39,7 @@ def decode_export(export: object) -> list[Piece]:
     return pieces
 
 
-def count_objects(pieces: list[Piece]) -> int:
+def count_objects(pieces: Iterable[Piece]) -> int:
     """Return the number of objects in a copy, without the deleted ones."""
     ends = ((metadata_in(last), marks) for piece in pieces for _, last, marks in piece.slices if marks is not None)
     return sum(not isinstance(metadata, Lifecycle) or bool(metadata.writers(marks)) for metadata, marks in ends)

@@ -53,7 +53,7 @@ def _query_large(root: Replica, call: methods.Call) -> Steps[Any]:
         return value
     if call.method == "length":
         return sum(value.values()) if isinstance(target, Bag) else len(value)
-    result = []
+    result: list[Any] = []
     for keys in batches((yield from _incremental.in_order(value))):
         result += [(key, value[key]) for key in keys] if call.method == "items" else keys
         yield 1

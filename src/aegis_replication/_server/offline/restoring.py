@@ -10,10 +10,11 @@ import msgspec
 import xxhash
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId, node_id
+from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId, node_id
 from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
+from aegis_replication._server.offline.backup_contents import BackupContents, read_contents
 from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
@@ -41,6 +42,7 @@ class Restored(msgspec.Struct, frozen=True):
     incarnation: int
     backup: BackupHead
     shards: tuple[GroupId, ...] = ()  # that the directory holds
+    contents: BackupContents = BackupContents()  # of the whole backup, also if the directory holds only some shards
 
 
 def restore(
@@ -59,8 +61,8 @@ def restore(
 ) -> Restored:
     """Make `directory` the data of `node`, the only voter of a new cluster, with the state of the backup at `path`.
 
-    The sessions of clients come along: a command that was applied before the backup is still applied once. Leases are
-    off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
+    The sessions of clients come along: a command that was applied before the backup is still applied once. Lease
+    reads are off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
     would take this one for theirs, unless `same_cluster` says that they are gone permanently. `now_ms` is Unix time.
 
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
@@ -89,6 +91,10 @@ def restore(
             first = _share(backup, identity, founders, now_ms)
         else:
             first = {head.group: (_first_meta(backup, identity, now_ms), backup.pieces())}
+        shards, contents = tuple(sorted(first.keys() - {head.group})), read_contents(backup)
+        if head.has_objects:
+            identity = identity.with_objects()
+            first[OWN_GROUP] = backup.parts[OWN_GROUP].meta, backup.pieces(OWN_GROUP)
         written, total = count(1), sum(backup.parts[group].piece_count for group in first)
 
         def counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -104,7 +110,7 @@ def restore(
                 save_snapshot(snapshots, group, meta, counted(pieces))
 
         create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
-        return Restored(root, cluster, name, identity.incarnation, head, tuple(sorted(first.keys() - {head.group})))
+        return Restored(root, cluster, name, identity.incarnation, head, shards, contents)
 
 
 def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
@@ -129,7 +135,7 @@ def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now
         new, now_ms = ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
     machine.restore(backup.pieces())
     catalog = catalog_of(machine)
-    if differing := catalog.placements.keys() ^ (backup.parts.keys() - {CATALOG_GROUP}):
+    if differing := catalog.placements.keys() ^ set(backup.shards):
         raise StorageError(f"{backup.path}: its catalog and its parts differ in shard {min(differing)}: take another")
     factor = min(catalog.sharding.replication_factor, len(founders))
     first: _Snapshots = {}

@@ -6,12 +6,16 @@ from typing import Any
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.history import History
+from aegis_replication._core.objects.lifecycle import Horizon
 from aegis_replication._core.objects.service.clients import Clients
+from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.gossip import Gossip, _Fetch
 from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.service.service import ObjectService
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectStore, _Frozen
+from aegis_replication._core.objects.stored import Stored
+from aegis_replication._core.objects.version_vectors import covers
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 from aegis_replication.storage.directory import DirectoryStorage
 
@@ -70,12 +74,73 @@ def _count_as_data(open_objects: Any, engine: ReplicationEngine) -> Any:
     return open_objects(engine)
 
 
+def _find_tombstones(find: Any, store: ObjectStore, name: str, kind: str) -> Any:
+    """Treat deleted objects as existing ones."""
+    store.deleted.clear()
+    return find(store, name, kind)
+
+
 def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
     """Return a mutant whose runs use objects."""
     return Mutant(name, leaves_out, (patch,), crdt=True)
 
 
 OBJECTS = (
+    _mutant(
+        "absent_member_skipped",
+        "collection waits for every member",
+        instead(Collector, "_missing", lambda collector, round: []),
+    ),
+    _mutant(
+        "cut_not_seen",
+        "every member has the cut",
+        instead(Collector, "_confirms", lambda collector, round, report: report.members == round.members),
+    ),
+    _mutant(
+        "joiner_not_counted",
+        "all members agree on who must have the cut",
+        instead(Collector, "_confirms", lambda collector, round, report: covers(report.seen, round.cut)),
+    ),
+    _mutant(
+        "learner_not_counted",
+        "collection waits for learners",
+        instead(Collector, "members", lambda collector: sorted(collector._home.raft.configuration.voters)),
+    ),
+    _mutant(
+        "running_actor_retired",
+        "only ended processes are retired",
+        instead(Collector, "_ended", lambda collector, round: set(round.cut)),
+    ),
+    _mutant(
+        "purged_dots_reused",
+        "an object that is made again uses new dots",
+        instead(ObjectStore, "_empty", lambda store, kind: Stored(methods.type_of(kind)(store.actor))),
+    ),
+    _mutant(
+        "tombstone_keeps_type",
+        "a deleted object's name is free for another type",
+        around(ObjectStore, "find", _find_tombstones),
+    ),
+    _mutant(
+        "deleted_total_returns",
+        "a concurrent increment doesn't bring back the deleted total",
+        instead(Stored, "deleted_count", lambda stored: 0),
+    ),
+    _mutant(
+        "old_disk_resurrects",
+        "a copy doesn't bring back what was purged",
+        around(Stored, "merge_copy", lambda merge, stored, copied, *_: merge(stored, copied, Horizon(), Horizon())),
+    ),
+    _mutant(
+        "diverged_export_merged",
+        "an export that diverged before a collection is refused",
+        instead(Horizon, "conflicts", lambda *_: False),
+    ),
+    _mutant(
+        "delete_overtakes",
+        "a delete is merged after the changes that it observed",
+        instead(ObjectStore, "_is_ready", lambda store, control: True),
+    ),
     _mutant(
         "objects_found_cluster",
         "the own group says nothing of the cluster",

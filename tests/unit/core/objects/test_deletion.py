@@ -1,0 +1,233 @@
+"""Deletion of objects, and the collection of their garbage."""
+
+import asyncio
+
+import pytest
+
+from aegis_replication._core.objects.export import encode_export
+from aegis_replication._core.objects.methods import DELETE
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.objects.model import content_of
+from tests.support.object_lab import Lab, story
+
+EAGER = {"collect_ms": 100.0, "grace_ms": 0.0, "garbage_dots": 1, "ended_actors": 2}
+MAP, TEXT = ("map", "LWWMap"), ("text", "Text")
+
+
+def settle(lab):
+    lab.heal()
+    lab.run(4_000)
+    lab.converge()
+
+
+def copies(lab, id):
+    return [lab.objects(node).store.objects.get(id) for node in lab.nodes]
+
+
+@story(**EAGER)
+async def test_a_deleted_object_is_empty_unlisted_and_frees_its_name(lab, db):
+    cart = db.crdt("cart", "ORSet")
+    await cart.add("tea")
+    watch = cart.changes()
+    assert await anext(watch) == {"tea"}
+
+    await cart.delete_object(consistency="all")
+    await cart.delete_object()
+
+    assert (await cart.value(), await db.crdts()) == (set(), [])
+    await asyncio.sleep(2)
+    assert copies(lab, ("cart", "ORSet")) == [None] * 3
+    assert await anext(watch) == set()
+    with pytest.raises(InvalidCommand, match="inside of a map"):
+        await db.crdt("map", "ORMap").at("key", "Text").delete_object()
+
+
+def test_a_name_takes_another_type_while_a_node_is_away():
+    lab = Lab(**EAGER)
+    lab.do("c", ("x", "GSet"), "add", 1)
+    lab.converge()
+    lab.isolate("c")
+
+    lab.do("a", ("x", "GSet"), DELETE)
+    assert lab.do("a", ("x", "Text"), "append", "new") == wire.OK
+    settle(lab)
+
+    assert [[*lab.objects(node).store.objects] for node in lab.nodes] == [[("x", "Text")]] * 3
+
+
+@pytest.mark.parametrize("kind", ["GCounter", "PNCounter"])
+def test_only_concurrent_increments_survive_a_delete(kind):
+    lab, id = Lab(**EAGER), ("visits", kind)
+    for node in "abc":
+        lab.do(node, id, "increment", 100)
+    lab.converge()
+    lab.isolate("c")
+
+    lab.do("a", id, DELETE)
+    lab.do("c", id, "increment", 1)
+    lab.do("a", id, "increment", 10)
+    settle(lab)
+
+    assert [*map(content_of, copies(lab, id))] == [11] * 3
+
+
+def test_a_delete_waits_for_the_updates_that_it_observed():
+    lab = Lab()
+    lab.cut("a", "c")
+    lab.do("a", SET, "add", "tea")
+    lab.run(20)
+
+    lab.do("b", SET, DELETE)
+    lab.converge()
+
+    assert [*map(content_of, copies(lab, SET))] == [None] * 3
+
+
+def test_collection_waits_for_an_absent_member_and_names_it():
+    lab = Lab(**EAGER)
+    lab.isolate("c")
+    lab.do("c", MAP, "set", "key", "older", 1)
+    lab.do("a", MAP, "set", "key", "newer", 2)
+    lab.do("a", MAP, "remove", "key", 3)
+
+    lab.run(5_000)
+    assert [lab.objects(node).status()["collection_waits_for"] for node in "ab"] == [["c"]] * 2
+    settle(lab)
+
+    assert [each.replica.size().entry_count for each in copies(lab, MAP)] == [0] * 3
+    assert lab.objects("a").status()["collection_waits_for"] == []
+
+
+def test_a_member_that_answers_but_lacks_the_cut_holds_up_collection():
+    lab = Lab(**EAGER)
+    lab.drops = lambda source, target, packet: target == "c" and b"ORSet" in packet
+
+    lab.do("a", SET, "add", "tea")
+    lab.do("a", SET, DELETE)
+    lab.run(5_000)
+
+    status = lab.objects("a").status()
+    assert (status["count"], status["tombstones"], status["collection_waits_for"]) == (0, 1, ["c"])
+
+
+def test_collection_waits_while_a_peer_knows_of_a_joining_node():
+    lab = Lab(**EAGER)
+    lab.objects("b").gossip._members = lambda: [*"abcd"]
+
+    lab.do("a", SET, "add", "tea")
+    lab.do("a", SET, DELETE)
+    settle(lab)
+
+    assert lab.objects("a").status()["tombstones"] == 1
+
+
+@pytest.mark.parametrize("history_bytes", [1, 100_000])
+def test_an_old_disk_brings_nothing_back_and_keeps_its_new_updates(history_bytes):
+    lab = Lab(history_bytes=history_bytes, **EAGER)
+    for id, *call in ((SET, "add", "old"), (MAP, "set", 1, 1), (TEXT, "append", "old"), (COUNTER, "increment")):
+        lab.do("c", id, *call)
+    old = lab.copy_disk("c")
+    lab.converge()
+    for id in (SET, MAP, TEXT):
+        lab.do("b", id, DELETE)
+        lab.do("b", COUNTER, "increment")
+        lab.restart("b")
+    settle(lab)
+    assert (copies(lab, SET), lab.replica("a", COUNTER).size().entry_count) == ([None] * 3, 1)
+
+    lab.isolate("c")
+    lab.put_back("c", old)
+    for id, *call in ((SET, "add", "new"), (TEXT, "append", "new"), (COUNTER, "increment")):
+        assert lab.do("c", id, *call) == wire.OK
+    settle(lab)
+    lab.restart("c")
+
+    assert [lab.values(id) for id in (SET, TEXT, COUNTER)] == [[{"new"}] * 3, ["new"] * 3, [5] * 3]
+    assert copies(lab, MAP) == [None] * 3
+
+
+def test_an_object_that_is_made_again_reuses_no_dot():
+    lab = Lab(**EAGER)
+    lab.do("a", SET, "add", "old")
+    lab.do("a", SET, DELETE)
+    settle(lab)
+
+    lab.do("a", SET, "add", "new")
+    lab.converge()
+
+    assert lab.values(SET) == [{"new"}] * 3
+
+
+@story(**EAGER)
+async def test_an_old_export_changes_nothing_and_a_diverged_one_is_refused(lab, db):
+    other = Lab(1)
+    other.objects("a").store.actor = "elsewhere"
+    exports = []
+    for element in ("tea", "milk"):
+        other.do("a", SET, "add", element)
+        exports.append(encode_export([*other.objects("a").store.freeze({})]))
+    lab.watch._changes |= other.watch._changes
+    await db.import_crdts(exports[0], consistency="all")
+    await db.crdt(*SET).delete_object()
+    await asyncio.sleep(2)
+
+    await db.import_crdts(exports[0])
+    with pytest.raises(InvalidArgument, match="diverged before a garbage collection"):
+        await db.import_crdts(exports[1])
+
+    assert await db.crdts() == []
+
+
+@story(**EAGER | {"grace_ms": 3_000.0})
+async def test_a_read_context_works_until_the_grace_period_ends(lab, db):
+    text = db.crdt(*TEXT)
+    await text.append("b")
+    await text.insert(0, "a")
+    old = await text.read()
+    await text.delete(0)
+    await asyncio.sleep(2)
+
+    await text.insert(2, "c", context=old.context)
+    recent = await text.read()
+    await asyncio.sleep(4)
+
+    with pytest.raises(InvalidArgument, match="older than the last garbage collection"):
+        await text.delete(0, context=old.context)
+    await text.delete(0, context=recent.context)
+    assert await text.value() == "c"
+
+
+@pytest.mark.parametrize(
+    ("kind", "add", "remove"),
+    [
+        ("PNCounter", lambda n: ("increment", 2), lambda n: ("decrement",)),
+        ("ResettableCounter", lambda n: ("increment", 2), lambda n: ("decrement",)),
+        *((kind, lambda n: ("add", n), lambda n: ("remove", n - 1)) for kind in ("ORSet", "RWSet", "Bag")),
+        ("LWWMap", lambda n: ("set", n, n), lambda n: ("remove", n - 1)),
+        ("List", lambda n: ("append", n), lambda n: ("delete", 0)),
+    ],
+)
+def test_collection_keeps_the_value_and_drops_removals_and_ended_processes(kind, add, remove):
+    lab, id = Lab(1, **EAGER), ("x", kind)
+    lab.do("a", id, *add(0))
+    for number in range(1, 9):
+        lab.do("a", id, *add(number))
+        lab.do("a", id, *remove(number))
+        lab.restart("a")
+    before = lab.values(id)
+
+    settle(lab)
+
+    size = lab.replica("a", id).size()
+    assert (lab.values(id), size.entry_count) == (before, 1)
+    assert size.actor_count <= 3
+
+
+def test_nothing_is_deleted_or_collected_before_all_members_are_upgraded():
+    lab = Lab(**EAGER)
+    lab.downgrade("c")
+    lab.do("a", SET, "add", "tea")
+
+    assert lab.do("a", SET, DELETE) == wire.INVALID
