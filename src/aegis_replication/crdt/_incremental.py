@@ -1,6 +1,7 @@
 """Merges and reads of large replicas in short steps. A replica must not be used between the steps of one operation."""
 
 from collections.abc import Generator, Iterable, Iterator
+from functools import partial
 from heapq import merge as merge_sorted
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
@@ -8,12 +9,14 @@ from typing import Any, Final, TypeAlias, TypeVar
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.counters import ResettableCounter, net
 from aegis_replication.crdt.delta import Delta, require_same
+from aegis_replication.crdt.encoding import read_body
 from aegis_replication.crdt.kernel import CausalContext, Changes, Kind, Shape, Store, kind_named
 from aegis_replication.crdt.maps import ORMap
 from aegis_replication.crdt.replica import Replica
 from aegis_replication.crdt.sequence import List, Sequence
 from aegis_replication.crdt.values import canonical, thaw
 from aegis_replication.vector_clock import Dot
+from aegis_replication.vector_clock.codec import checked, open_envelope
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[int, None, T]
@@ -41,6 +44,35 @@ def with_context(replica: Replica, context: CausalContext) -> Replica:
     return replica._made(replica._parts()._replace(context=context), replica.actor)
 
 
+def decode(encoded: bytes) -> Steps[Delta]:
+    """Return `Delta.from_bytes(encoded)`."""
+    name, body = open_envelope(encoded)
+    kind = kind_named(name)
+    bodies = checked(name, body, lambda body: [[*body[:3], rows, *body[4:]] for rows in _split_rows(kind, body[3])])
+    whole = checked(name, bodies[0], partial(read_body, kind))
+    for each in bodies[1:]:
+        yield 4
+        unite(whole.store, checked(name, each, partial(read_body, kind)).store)
+    return Delta.of_parts(kind, whole)
+
+
+def _split_rows(kind: type[Kind], rows: Any) -> list[Any]:
+    """Split the encoded store of one update, which has a single field in each map, into one or more parts."""
+    if kind.SHAPE is Shape.FIELDS and len(rows) == 1:
+        ((name, key, child),) = rows
+        return [[[name, key, part]] for part in _split_rows(kind_named(name), child)]
+    return [*batches(rows)] if kind.SHAPE is Shape.MAP and rows else [rows]
+
+
+def unite(store: Store, other: Store) -> None:
+    """Add the entries of `other` to `store`. No payload is a dict."""
+    for key, below in other.items():
+        if type(below) is dict:
+            unite(store.setdefault(key, {}), below)
+        else:
+            store[key] = below
+
+
 def merge(replica: Replica, delta: Delta) -> Steps[None]:
     """Merge a delta without a stable cut into a replica without subscribers. An error changes nothing."""
     kind, store, dot_count = type(replica), replica._store, len(delta.context)
@@ -63,7 +95,8 @@ def merge(replica: Replica, delta: Delta) -> Steps[None]:
     replica._index = None
     for changes in found:
         kernel.apply(kind, store, changes)
-        replica._notify_merged(changes, delta)
+        if isinstance(replica, ORMap):
+            replica._release_empty(changes)
         yield 1
     replica._context.merge(delta.context)
     replica._invalidate_caches()

@@ -41,14 +41,14 @@ def encode(kind: type[Kind], state: Parts) -> bytes:
 
 def decode(kind: type[Kind], encoded: bytes) -> Parts:
     """Decode a state of type `kind`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-    return unpack(kind.NAME, encoded, lambda body: _read_body(kind, body))
+    return unpack(kind.NAME, encoded, lambda body: read_body(kind, body))
 
 
 def decode_any(encoded: bytes) -> tuple[type[Kind], Parts]:
     """Decode a state of any type and return its type and components."""
     name, body = open_envelope(encoded)
     kind = kind_named(name)
-    return kind, checked(name, body, lambda body: _read_body(kind, body))
+    return kind, checked(name, body, lambda body: read_body(kind, body))
 
 
 def _context_body(context: CausalContext, places: dict[str, int]) -> list[list[int]]:
@@ -84,7 +84,8 @@ def _leaf_body(kind: type[Kind], leaf: Store, places: dict[str, int]) -> list[An
     return body
 
 
-def _read_body(kind: type[Kind], body: Any) -> Parts:
+def read_body(kind: type[Kind], body: Any) -> Parts:
+    """Validate the body of an envelope and return its components."""
     settings, actors, context, store, stable, *rest = body
     if type(actors) is not list or actors != sorted(set(actors)):
         raise InvalidArgument(f"actors {actors!r}: a sorted list of names expected")

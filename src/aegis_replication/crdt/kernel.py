@@ -306,7 +306,10 @@ def live(kind: type[Kind], store: Store) -> CausalContext:
 def copied(kind: type[Kind], store: Store) -> Store:
     """Return a copy of the store that shares its immutable leaves."""
     if kind.SHAPE is Shape.FIELDS:
-        return {field: copied(kind_named(field[0]), child) for field, child in store.items() if child}
+        name = kind.NAME  # the only type with fields
+        return {
+            field: copied(kind, child) if field[0] == name else child.copy() for field, child in store.items() if child
+        }
     return dict(store)
 
 

@@ -354,5 +354,13 @@ def _length_in(seen: CausalContext, dot: Dot, run: Run) -> int:
 
 
 def _as_runs(dots: list[Dot]) -> tuple[tuple[str, int, int], ...]:
-    found = VersionVector.of(dots)
+    stretches = []
+    actor, first = dots[0]
+    after = first
+    for next_actor, number in dots:
+        if number != after or next_actor != actor:
+            stretches.append((actor, first, after - 1))
+            actor, first = next_actor, number
+        after = number + 1
+    found = VersionVector.of_runs([*stretches, (actor, first, after - 1)])
     return tuple((actor, first, last) for actor in found.actors for first, last in found.runs(actor))

@@ -263,7 +263,8 @@ class BackupClient:
             print(head.cluster, head.snapshot_bytes)
 
         The backup contains every write acknowledged before the call. Reads and writes continue during the backup.
-        `restore` creates a new cluster from the file.
+        `restore` creates a new cluster from the file. Users, leases and CRDT objects are included, except for updates
+        of objects that only an unreachable member has: `head.objects_missing` names such members.
 
         * `overwrite=True` replaces an existing file. A symbolic link is followed.
         * `on_progress` is called with the bytes copied so far and the total.

@@ -7,7 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.cli.status import _collection_held_up
-from tests.support.stored_shards import _quick_disks, restore  # noqa: F401
+from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -54,7 +54,8 @@ def test_a_learner_holds_up_collection_until_it_is_removed():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
             db = cluster.client()
-            await cluster.add_node(learner=True)
+            await cluster.add_node()
+            await db.demote("n2")
             await db.crdt("cart", "ORSet").add("tea", consistency="all")
             await cluster.kill("n2")
 

@@ -11,6 +11,7 @@ from aegis_replication._core.objects.lifecycle import NEW, Control, Horizon, Lif
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
+from aegis_replication.crdt._incremental import Steps, decode, unite
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 
 Work: TypeAlias = Iterator[int]
@@ -84,11 +85,22 @@ def encode_change(name: str, delta: Delta, control: Control | None = None) -> by
 
 def decode_change(change: bytes) -> tuple[str, Delta, Control | None]:
     """Return the arguments of `encode_change`. Raises InvalidArgument or IncompatibleVersion."""
+    decoded = _open_change(change)
+    return decoded.name, Delta.from_bytes(decoded.delta), decoded.control
+
+
+def decode_large_change(change: bytes) -> Steps[tuple[str, Delta, Control | None]]:
+    """Do the same as `decode_change` in short steps."""
+    decoded = _open_change(change)
+    return decoded.name, (yield from decode(decoded.delta)), decoded.control
+
+
+def _open_change(change: bytes) -> _Change:
+    """Decode a change, except for its delta. Raises UndecodableBytes."""
     try:
-        decoded = _CHANGE.decode(change)
+        return _CHANGE.decode(change)
     except UNDECODABLE as error:
         raise UndecodableBytes(f"not a change of an object: {error}") from None
-    return decoded.name, Delta.from_bytes(decoded.delta), decoded.control
 
 
 def metadata_in(encoded: bytes) -> Lifecycle | Horizon | None:
@@ -114,22 +126,13 @@ def _encode_entries(state: Delta, entries: list[kernel.Store]) -> Iterator[bytes
     """Yield entries of `state` as one slice, or as several if they are large."""
     store: kernel.Store = {}
     for entry in entries:
-        _unite(store, entry)
+        unite(store, entry)
     encoded = Delta.of_parts(state.kind, state.parts()._replace(store=store)).to_bytes()
     if len(encoded) <= _SLICE_BYTES or len(entries) <= 1:
         yield encoded
     else:
         yield from _encode_entries(state, entries[: len(entries) // 2])
         yield from _encode_entries(state, entries[len(entries) // 2 :])
-
-
-def _unite(store: kernel.Store, other: kernel.Store) -> None:
-    """Add the entries of `other` to `store`. No payload is a dict."""
-    for key, below in other.items():
-        if type(below) is dict:
-            _unite(store.setdefault(key, {}), below)
-        else:
-            store[key] = below
 
 
 def digest_of(state: Delta) -> Generator[int, None, bytes]:
@@ -190,7 +193,7 @@ def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied
             elif part.kind is not state.kind:
                 raise UndecodableBytes(f"the slices of object {name!r} have different types")
             else:
-                _unite(state.store, part.store)
+                unite(state.store, part.store)
             size_bytes += len(encoded)
             if marks is not None:
                 objects.append(Copied(name, state, marks, size_bytes))

@@ -16,6 +16,7 @@ from aegis_replication._core.objects.records import (
     Piece,
     Work,
     decode_change,
+    decode_large_change,
     encode_change,
     pieces_of,
     slices_of,
@@ -171,6 +172,8 @@ class ObjectStore:
             yield from stored.merge(delta, 0)
         else:
             delta = methods.change(stored.replica, call, wall_ms)
+        if call.method == "update" and not delta.is_empty:  # Raft runs between applying and encoding a large batch
+            yield len(delta.context) // 16
         if delta.is_empty:
             return None
         control = self._start_over(delta, dead_dots) if dead_dots else None
@@ -214,7 +217,8 @@ class ObjectStore:
 
         An AegisError leaves all as it was.
         """
-        name, delta, control = decode_change(change)
+        is_large = len(change) > LARGE_BYTES
+        name, delta, control = (yield from decode_large_change(change)) if is_large else decode_change(change)
         if control and not self._is_ready(control):
             return None
         id, is_fold = (name, delta.kind.NAME), actor.startswith(COLLECTOR) and bool(delta.store)

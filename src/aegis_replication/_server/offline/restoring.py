@@ -62,8 +62,9 @@ def restore(
     """Make `directory` the data of `node`, the only voter of a new cluster, with the state of the backup at `path`.
 
     The sessions of clients come along: a command that was applied before the backup is still applied once. Lease
-    reads are off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the old cluster
-    would take this one for theirs, unless `same_cluster` says that they are gone permanently. `now_ms` is Unix time.
+    reads are off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the
+    old cluster would take this one for theirs, unless `same_cluster` says that they are gone permanently. `now_ms` is
+    Unix time.
 
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
 

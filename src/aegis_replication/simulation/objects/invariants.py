@@ -13,6 +13,7 @@ from aegis_replication._core.objects.records import Piece, Run, decode_change, d
 from aegis_replication._core.objects.requests import Answer
 from aegis_replication._core.objects.service.gossip import Found, Report, Seen, decode_gossip
 from aegis_replication._core.objects.store import ObjectId
+from aegis_replication._core.objects.stored import RUNNING_TOTALS
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
@@ -95,7 +96,7 @@ class ObjectWatch(InvariantChecker):
             for collection, needs in self._collections[id]:
                 if covers(observed, collection):
                     advance(observed, needs)
-            if not covers(store.seen, self._flushed[host.node]):
+            if id[1] in RUNNING_TOTALS and not covers(store.seen, self._flushed[host.node]):
                 self._inexact.add(id)
         if actor.startswith(COLLECTOR):
             self._collections[id].insert(0, ({actor: number}, control.needs))

@@ -89,13 +89,15 @@ def longest_step(steps):
 def test_no_step_grows_with_the_object(path):
     def measure(size):
         here, there, id = ObjectStore("a", ObjectLimits()), ObjectStore("b", ObjectLimits()), ("x", kind)
-        finish(here.update(*id, Call(path, "update", ([*range(size)],), {}), 0))
-        works = [there.merge_copy(*finish(read_copy(here.freeze({}))))]
+        third = ObjectStore("c", ObjectLimits())
+        change = finish(here.update(*id, Call(path, "update", ([*range(size)],), {}), 0))
+        works = [there.merge_copy(*finish(read_copy(here.freeze({})))), third.learn("a", 1, change)]
         works += [reads.answer(here.objects[id], Call(path, name, (), {})) for name in ("value", "elements")]
         works += [here.update(*id, Call(path, "clear", (), {}), 0), there.update(*id, Call((), DELETE, (), {}), 0)]
         counts = [*map(longest_step, works)]
         assert not here.objects[id].replica.value()
         assert not there.objects[id].replica.value()
+        assert third.objects[id].replica.size().entry_count == size
         return counts
 
     kind = "ORMap" if path else "ORSet"

@@ -25,7 +25,7 @@ from aegis_replication.crdt._incremental import Steps, state_of
 
 _PROBES_PER_INTERVAL: Final = 4
 _PAUSE_MS_PER_COST: Final = 0.25  # after a sweep, so that large objects are searched less often
-_URGENT_FACTOR: Final = 4  # times `ended_actors`, or of an object's size to its limit: no grace period is given
+_FILLING_SHARE: Final = 0.25  # of the size limit; a larger object gets no grace period
 
 
 class _Round(msgspec.Struct):
@@ -174,7 +174,7 @@ class Collector:
 
     def _is_filling_up(self, stored: Stored) -> bool:
         """Return whether an object is so large that its garbage could soon make it refuse updates."""
-        return _URGENT_FACTOR * stored.likely_bytes > self._store.limits.object_bytes
+        return stored.likely_bytes > _FILLING_SHARE * self._store.limits.object_bytes
 
     def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
         """If an object has enough garbage, begin a new generation of it and return the plan."""
@@ -187,7 +187,8 @@ class Collector:
         least_dots = 1 if garbage.has_orphans or stored.size_bytes > limits.object_bytes else limits.garbage_dots
         if garbage.dot_count < least_dots and len(spare) < limits.ended_actors:
             return None
-        grace_ms = 0.0 if len(spare) >= _URGENT_FACTOR * limits.ended_actors else limits.grace_ms
+        # If each restart of the collector began the grace period anew, frequent restarts would prevent collection.
+        grace_ms = 0.0 if stored.lifecycle.generation > stored.lifecycle.fence else limits.grace_ms
         plan = _Plan(state.context.copy(), ended, sum(self._store.seen.values()), self._home.now_ms + grace_ms)
         yield from self._emit(id, lifecycle=Lifecycle(generation=plan.generation))
         return plan
