@@ -44,10 +44,13 @@ def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_
 
     backup = str(tmp_path / "backup")
     assert main(["backup", backup, "--endpoints", cluster.endpoints, "--timeout", "60"]) == exit_codes.OK
-    assert f"aegis crdt export {backup}.objects" in capfd.readouterr().err
+    assert main(["restore", backup, "--data", f"{backup}.data", "--name", "r1", "--cluster", "new"]) == exit_codes.OK
+    assert "0 keys, 0 instances, 5 objects, 0 leases, 0 users" in capfd.readouterr().err
     for command in ("export", "import"):
         assert json.loads(crdt(command, f"{backup}.objects", "-o", "json"))["objects"] == 5
         crdt(command, backup, code=exit_codes.USAGE)
+    crdt("delete", "cart", "--consistency", "all")
+    crdt("delete", "cart", code=exit_codes.NOT_FOUND)
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ Unlike `Replica.collect`, these deltas commute with all updates, so replicas may
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any, Final
 
 from aegis_replication.crdt import kernel
@@ -27,9 +27,10 @@ _DELTA_DOTS: Final = 512
 class Garbage:
     """The garbage of one state. Merging `deltas` in order removes it, and none of them changes the value."""
 
-    __slots__ = ("_cut", "_gone", "_kind", "deltas", "dot_count", "has_orphans")
+    __slots__ = ("_cut", "_gone", "_kind", "_unfolded", "deltas", "dot_count", "has_orphans")
 
-    def __init__(self, kind: type[Kind], cut: CausalContext) -> None:
+    def __init__(self, kind: type[Kind], cut: CausalContext, unfolded: Container[str] = ()) -> None:
+        self._unfolded = unfolded  # actors whose totals must not be added up
         self._kind, self._cut = kind, cut
         self._gone: list[Dot] = []  # for the next delta
         self.deltas: list[Delta] = []
@@ -66,7 +67,7 @@ class Garbage:
         folded: Store = {}
         for batch in batches(leaf.items(), _DELTA_DOTS):
             yield 1 + len(batch) // 64
-            totals = folded | {dot: pair for dot, pair in batch if dot in self._cut}
+            totals = folded | {dot: pair for dot, pair in batch if dot in self._cut and dot[0] not in self._unfolded}
             plus, minus = (sum(pair[side] for pair in totals.values()) for side in (0, 1))
             if plus == minus and not keeps_zero:
                 self._drop([*totals])

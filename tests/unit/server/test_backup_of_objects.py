@@ -50,6 +50,20 @@ def test_the_golden_backup_with_objects_restores(tmp_path):
     run(check_restore(GOLDEN, tmp_path / "restored"))
 
 
+def test_a_new_cluster_deletes_at_once_and_its_backup_counts_users(tmp_path):
+    async def main():
+        async with aegis.open(tmp_path / "data") as db:
+            await db.crdt("cart", "ORSet").add("tea")
+            await db.crdt("cart", "ORSet").delete_object()
+            await db.add_user("root", "admin")
+            await db.backup(tmp_path / "backup")
+        return await aegis.restore(tmp_path / "backup", tmp_path / "restored", cluster="new")
+
+    contents = run(main()).contents
+
+    assert (contents.objects, contents.users) == (0, 1)
+
+
 def test_a_learner_holds_up_collection_until_it_is_removed():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:

@@ -61,16 +61,19 @@ class Horizon(msgspec.Struct, array_like=True, tag=2):
     retired: Versions = {}  # the last changes of the actors that were taken to have ended
     folds: Versions = {}  # each collector's last change that added up totals
     is_complete: bool = False  # in a copy: an object that the copy lacks doesn't exist at its source
+    imported: Versions = {}  # actors that may still run in another cluster, which alone may add up their totals
 
     def merge(self, other: "Horizon") -> None:
         """Add what `other` remembers."""
         advance(self.floor, other.floor)
         advance(self.retired, other.retired)
         advance(self.folds, other.folds)
+        advance(self.imported, other.imported)
 
     def conflicts(self, seen: Versions, other: "Horizon", other_seen: Versions) -> bool:
         """Return whether merging two stores could bring back removed entries or miscount."""
         for retired, later in ((self.retired, other_seen), (other.retired, seen)):
             if any(later.get(actor, 0) > last for actor, last in retired.items()):
                 return True
-        return not (covers(seen, other.folds) or covers(other_seen, self.folds) or seen.keys().isdisjoint(other_seen))
+        shared = (seen.keys() - self.imported.keys()) & (other_seen.keys() - other.imported.keys())
+        return bool(shared) and not (covers(seen, other.folds) or covers(other_seen, self.folds))

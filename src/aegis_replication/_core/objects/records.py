@@ -161,10 +161,16 @@ def pieces_of(
         if each.lifecycle != NEW:
             piece.slices.append((each.name, _METADATA_PREFIX + msgspec.msgpack.encode(each.lifecycle), None))
         piece.slices[-1] = (each.name, piece.slices[-1][1], each.marks)
-    if horizon and (horizon.floor or horizon.folds):
-        piece.slices.append(("", _METADATA_PREFIX + msgspec.msgpack.encode(horizon), None))
+    set_horizon(piece, horizon or Horizon())
     piece.seen = seen
     yield piece
+
+
+def set_horizon(last: Piece, horizon: Horizon) -> None:
+    """Put `horizon` into the last piece of a copy. An empty one is left out, for the sake of older programs."""
+    last.slices = [each for each in last.slices if each[0]]
+    if horizon.floor or horizon.folds or horizon.imported:
+        last.slices.append(("", _METADATA_PREFIX + msgspec.msgpack.encode(horizon), None))
 
 
 def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied], Versions, Horizon]]:

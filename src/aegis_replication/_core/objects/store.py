@@ -25,7 +25,7 @@ from aegis_replication._core.objects.stored import LARGE_BYTES, RUNNING_TOTALS, 
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication.crdt import Delta
 from aegis_replication.crdt._incremental import Steps, state_of
-from aegis_replication.errors import ActorReused, InvalidCommand, LimitExceeded, WrongObjectType
+from aegis_replication.errors import ActorReused, LimitExceeded, Unavailable, WrongObjectType
 
 ObjectId: TypeAlias = tuple[str, str]
 """An object's name and type name. If partitioned nodes use one name for two types, both objects are kept."""
@@ -204,9 +204,9 @@ class ObjectStore:
         return change
 
     def check_upgraded(self, what: str) -> None:
-        """Raise InvalidCommand unless all members can read deletes and collections."""
+        """Raise Unavailable unless all members can read deletes. Clients retry, since a new cluster soon can."""
         if not self.can_collect():
-            raise InvalidCommand(f"{what} needs entry format 3, which the cluster doesn't use yet: upgrade all nodes")
+            raise Unavailable(f"{what} needs entry format 3, which isn't in use yet: start and upgrade all members")
 
     def is_next(self, actor: str, number: int) -> bool:
         """Return whether `number` is the first change of `actor` that the objects don't hold."""

@@ -180,6 +180,23 @@ async def test_an_old_export_changes_nothing_and_a_diverged_one_is_refused(lab, 
     assert await db.crdts() == []
 
 
+@story(**EAGER)
+async def test_another_cluster_can_be_imported_repeatedly_while_both_collect(lab, db):
+    other, id = Lab(1, **EAGER), ("count", "ResettableCounter")
+    other.objects("a").store.actor = "elsewhere"
+
+    for _ in range(3):
+        for _ in range(2):
+            other.do("a", id, "increment")
+            await db.crdt(*id).increment(10)
+        settle(other)
+        lab.watch._changes |= other.watch._changes
+        await db.import_crdts(encode_export([*other.objects("a").store.freeze({})]))
+        await asyncio.sleep(3)
+
+    assert (lab.values(id), lab.replica("a", id).size().entry_count) == ([66] * 3, 2)
+
+
 @story(**EAGER | {"grace_ms": 3_000.0})
 async def test_a_read_context_works_until_the_grace_period_ends(lab, db):
     text = db.crdt(*TEXT)
@@ -230,4 +247,4 @@ def test_nothing_is_deleted_or_collected_before_all_members_are_upgraded():
     lab.downgrade("c")
     lab.do("a", SET, "add", "tea")
 
-    assert lab.do("a", SET, DELETE) == wire.INVALID
+    assert lab.do("a", SET, DELETE) == wire.DROPPED

@@ -179,9 +179,10 @@ class Collector:
     def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
         """If an object has enough garbage, begin a new generation of it and return the plan."""
         limits, state = self._store.limits, state_of(stored.replica)
-        garbage = Garbage(state.kind, state.context)
+        imported = self._store.horizon.imported
+        garbage = Garbage(state.kind, state.context, imported)
         yield from garbage.find(state.store)
-        ended = spare = round.ended.intersection([*stored.marks, *state.context.actors])
+        ended = spare = round.ended.intersection([*stored.marks, *state.context.actors]).difference(imported)
         if len(ended) >= limits.ended_actors and not stored.fold(ended):
             spare = yield from self._unused(stored, ended)
         least_dots = 1 if garbage.has_orphans or stored.size_bytes > limits.object_bytes else limits.garbage_dots
@@ -195,7 +196,7 @@ class Collector:
 
     def _compact(self, id: ObjectId, stored: Stored, cut: CausalContext, ended: set[str]) -> Work:
         """Remove an object's garbage below the stable `cut`, and the `ended` actors that it no longer needs."""
-        garbage = Garbage(type(stored.replica), cut)
+        garbage = Garbage(type(stored.replica), cut, self._store.horizon.imported)
         yield from garbage.find(state_of(stored.replica).store)
         for delta in garbage.deltas:
             yield from self._emit(id, delta)

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication._core.objects.lifecycle import Horizon
-from aegis_replication._core.objects.records import Piece, Work, metadata_in
+from aegis_replication._core.objects.records import Piece, Work, metadata_in, set_horizon
 from aegis_replication._core.objects.requests import Export, Import
 from aegis_replication._core.objects.service.own_log import OwnLog
 from aegis_replication._core.objects.store import ObjectStore
@@ -63,7 +63,7 @@ class Transfers:
         if size_bytes > _PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of an import", size_bytes, _PIECE_BYTES_MAX)
         try:
-            self._check_mergeable(piece)
+            horizon = self._check_mergeable(piece)
         except InvalidArgument:
             self._open.pop(request.transfer, None)
             raise
@@ -76,10 +76,13 @@ class Transfers:
         transfer.pieces.append(piece)
         if transfer.is_over:
             del self._open[request.transfer]
+            if self._store.can_collect():
+                horizon.imported = {actor: 1 for actor in piece.seen or () if actor not in self._store.seen}
+                set_horizon(piece, horizon)
             yield from self._log.take_copy(transfer.pieces)
 
-    def _check_mergeable(self, piece: Piece) -> None:
-        """Raise InvalidArgument if a member couldn't read a piece, or if garbage collection rules out the merge."""
+    def _check_mergeable(self, piece: Piece) -> Horizon:
+        """Return the horizon in a piece. Raises InvalidArgument if an old member or a collection forbids the merge."""
         store, horizon = self._store, Horizon()
         for _, encoded, _ in piece.slices:
             if metadata := metadata_in(encoded):
@@ -90,6 +93,7 @@ class Transfers:
                 "the export and this cluster diverged before a garbage collection, so a merge could bring back deleted "
                 "data or count twice. Nothing was imported: import it into a new cluster, and copy the values you need"
             )
+        return horizon
 
     def forget_idle(self, now_ms: float) -> None:
         """Forget the transfers whose clients ask no more."""
