@@ -38,7 +38,7 @@ from aegis_replication.errors import (
 from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMeta, decode_entry, make_entry
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.state_machine import commands, coordination
+from aegis_replication.state_machine import commands, coordination, txn
 from aegis_replication.state_machine._user.member_programs import Program, describe_commands
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
@@ -90,8 +90,8 @@ MESSAGES = [
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
 COMMANDS = samples_of(
     tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution]
-) + samples_of(tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand])
-QUERIES = samples_of(commands.Query | coordination.TrackingQuery | two_phase.Unsettled)
+) + samples_of(tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | txn.Txn])
+QUERIES = samples_of(commands.Query | coordination.TrackingQuery | txn.Txn | two_phase.Unsettled)
 ORDERS = {
     wire.ADMIN: (admin.decode_admin, samples_of(admin.AdminRequest)),
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),

@@ -13,13 +13,13 @@ from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyPage
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
     LEASE_ID_HIGHEST,
-    TTL_MS_MAX,
     KeyValueLimits,
     check_between,
 )
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 
 LEASE_TTL_MS_MIN: Final = 1_000
+LEASE_TTL_MS_MAX: Final = 9 * 10**12  # as in etcd
 LEASES_PER_RENEWAL_MAX: Final = 1_000
 OWNER_BYTES_MAX: Final = 16
 WAIT_MS_MAX: Final = 5_000
@@ -147,7 +147,7 @@ class Grant(Message, frozen=True, tag=20):
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the id, the ttl and the owner."""
         _validate_leases((self.id,), self.owner)
-        check_between("ttl_ms", self.ttl_ms, LEASE_TTL_MS_MIN, TTL_MS_MAX)
+        check_between("ttl_ms", self.ttl_ms, LEASE_TTL_MS_MIN, LEASE_TTL_MS_MAX)
 
 
 class Renew(Message, frozen=True, tag=21):

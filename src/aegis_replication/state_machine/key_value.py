@@ -32,6 +32,7 @@ from aegis_replication.state_machine._tracking.queries import TrackingQueries
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked, restore_items, restore_tracked
 from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState
 from aegis_replication.state_machine._tracking.tables import Tables
+from aegis_replication.state_machine._tracking.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine.base import (
     INVALID,
     LEASE_NOT_FOUND,
@@ -75,6 +76,7 @@ from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
 from aegis_replication.state_machine.store import Change, OrderedStore, Row, Stored
+from aegis_replication.state_machine.txn import Txn
 
 FORMAT_VERSION: Final = 1
 FORMAT_TRACKED: Final = 5
@@ -85,7 +87,7 @@ PIECE_BYTES: Final = 256 * 1024
 
 
 _ENCODER = msgspec.msgpack.Encoder()
-_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery)
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Txn)
 
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
@@ -168,6 +170,7 @@ class KeyValueMachine:
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._writes = self._write_handlers()
         self._handlers = self._writes | {Lift: self._lift, Track: self._track} | TrackingCommands(self).handlers()
+        self._handlers[Txn] = partial(apply_txn, self, self._transact)
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
             GetMany: self._get_many,
@@ -175,6 +178,7 @@ class KeyValueMachine:
             Keys: self._range_keys,
             Count: self._count,
             Stats: self._stats,
+            Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
         }
 
@@ -253,7 +257,7 @@ class KeyValueMachine:
     def _track(self, command: Track) -> None:
         """Turn tracking on unless it is on. Revision 0 is skipped, because it means "now" in queries."""
         if self.tracked is None:
-            self._revision = floor = max(self._revision, 1)
+            floor, self._revision = self._revision, max(self._revision, 1)
             limits = (command.rows_max, command.bytes_max)
             self.tracked = TrackedState(self.make_tables(), command.history_id, floor, *limits)
             self._rebuild_handlers()
@@ -450,7 +454,7 @@ class KeyValueMachine:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
             why = (
-                misdirected(query, get_args(Query | TrackingQuery), self.kind)
+                misdirected(query, get_args(Query | TrackingQuery | Txn), self.kind)
                 or f"not a query of the key-value machine: {error}"
             )
             return Failure(INVALID, why)

@@ -207,7 +207,7 @@ def test_a_split_divides_the_history_and_copies_the_leases(strategy):
     for half in (parent, Group(parent.machine.inner.split_off.first_snapshot())):
         assert 0 < len(half.keys()) < len(stores)
         assert half.changes() == [change for change in changes if change.key in set(half.keys())]
-        assert half.ask(co.Select()).header == co.Header(77, 2, 1, 0, 10_000, 300)
+        assert half.ask(co.Select()).header == co.Header(77, 2, 0, 0, 10_000, 300)
         assert list(half.ask(co.LeaseKeys(5)).keys) == half.keys()
         half.do(co.Tick(1, 1300))
         assert half.keys() == []

@@ -20,15 +20,16 @@ from aegis_replication.state_machine.coordination import (
     TrackingQuery,
 )
 from aegis_replication.state_machine.message import NO_KEYS, Message
+from aegis_replication.state_machine.txn import Txn
 
 _SHOWN_BYTES: Final = 60
 _ADMIN: Final = "admin on the whole cluster"
 
 _KEY_COMMAND: Final = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
+    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Txn | Prepare | Commit | Resolution | None]
 )
 _OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
-_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Unsettled)
+_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Txn | Unsettled)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):

@@ -21,8 +21,9 @@ from aegis_replication.state_machine.coordination import (
     TrackingReport,
 )
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.txn import TxnResult
 
-REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, LeasePage, TrackingReport, Failure))
+REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, LeasePage, TrackingReport, TxnResult, Failure))
 """The types of the results that pass through `Watches.review`."""
 
 PARKED: Final = object()

@@ -35,6 +35,7 @@ from aegis_replication.state_machine.key_value import KeyValueMachine, key_value
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message
 from aegis_replication.state_machine.store import OrderedStore
+from aegis_replication.state_machine.txn import Txn
 
 UNSETTLED_MAX: Final = 20_000
 """The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
@@ -80,6 +81,8 @@ class Participant(KeyValueMachine):
             Decide: self._decide,
         }
         self._queries[Unsettled] = self._unsettled
+        del self._handlers[Txn]
+        self._queries[Txn] = lambda _: Failure(INVALID, "a Txn needs a cluster without shards: use a transaction")
 
     def is_key_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction holds a lock on `key`, shared or exclusive."""
