@@ -145,7 +145,10 @@ def compare_with_model(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_random_transactions_agree_with_the_model(seed):
+def test_random_transactions_agree_with_the_model(seed, monkeypatch):
+    if seed % 2:
+        monkeypatch.setattr(txn_plan, "MemoryStore", ())  # count as on any other store
+
     compare_with_model(seed)
 
 

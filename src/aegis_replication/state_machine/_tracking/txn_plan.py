@@ -11,6 +11,7 @@ from aegis_replication.state_machine._tracking.state import NOT_TRACKED, Tracked
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.commands import Delete, Operation, Store
 from aegis_replication.state_machine.coordination import Header
+from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import Stored
 from aegis_replication.state_machine.txn import (
     ALWAYS,
@@ -227,9 +228,14 @@ class TxnPlan:
         return count
 
     def _count(self, read: Read, overlay: Overlay) -> Steps:
-        """Return the number of keys in a range without visiting their items."""
-        store = self._machine.store
-        count = store.count(read.start, read.end)
+        """Return the number of keys in a range. The work depends on the store, so it doesn't count as examining."""
+        store, count = self._machine.store, 0
+        if isinstance(store, MemoryStore):
+            count = store.count(read.start, read.end)
+        else:
+            for _ in store.keys(read.start, read.end):
+                count += 1
+                yield 1
         for key, item in overlay.items():
             count += (item is not None) - (store.get(key) is not None)
             yield 1
