@@ -3,6 +3,10 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES
+from aegis_replication._server.observability.rows import home_of
+from aegis_replication.log import FORMAT_COORDINATION
+
 _TIMEOUTS = ("election_timeout_min", "election_timeout_max", "heartbeat_interval")
 _HEARTBEATS_PER_TIMEOUT = 3
 
@@ -10,24 +14,38 @@ _HEARTBEATS_PER_TIMEOUT = 3
 def setting_differences(nodes: Sequence[Mapping[str, Any]], leader: str | None) -> Iterator[str]:
     """Yield a message for each node setting that differs from the cluster's, and for timeouts that differ."""
     reporting = {node["node"]: node for node in nodes if "settings" in node}
+    settings = {name: node["settings"] for name, node in reporting.items()}
+    if any(home_of(node)["format"] >= FORMAT_COORDINATION for node in reporting.values()):
+        yield from _cluster_differences(reporting, leader)
+    else:  # the cluster has no settings yet, and the nodes must keep theirs
+        yield from _mutual_differences(settings, SETTING_NAMES, "{}")
+    yield from _mutual_differences(settings, _TIMEOUTS, "{:g} ms")
+    yield from _heartbeat_warnings(settings)
+
+
+def _cluster_differences(reporting: Mapping[str, Mapping[str, Any]], leader: str | None) -> Iterator[str]:
+    """Yield a message for each node setting that differs from the leader's copy of the cluster settings."""
     for name, node in reporting.items():
-        for key, value in reporting.get(leader, node)["cluster_settings"].items():
+        for key, value in reporting.get(leader or name, node)["cluster_settings"].items():
             if (own := node["settings"].get(key, value)) != value:
                 advice = "remove the node's own setting, or see aegis cluster settings"
                 if own == node["cluster_settings"][key]:
                     advice = "the node has not received the change yet"
                 yield f"{name} uses {key} = {own}, the cluster {value}: {advice}"
-    yield from _timeout_differences({name: node["settings"] for name, node in reporting.items()})
 
 
-def _timeout_differences(settings: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
-    """Yield a message for each timeout that differs, and for each node that another's heartbeats are too rare for."""
-    for key in _TIMEOUTS:
-        by_value: dict[float, list[str]] = {}
+def _mutual_differences(settings: Mapping[str, Mapping[str, Any]], keys: Sequence[str], template: str) -> Iterator[str]:
+    """Yield a message for each of `keys` on which the nodes disagree. `template` formats a value."""
+    for key in keys:
+        by_value: dict[str, list[str]] = {}
         for name, own in settings.items():
-            by_value.setdefault(own[key], []).append(name)
+            by_value.setdefault(template.format(own[key]), []).append(name)
         if len(by_value) > 1:
-            yield f"{key} differs: " + "; ".join(f"{ms:g} ms on {', '.join(names)}" for ms, names in by_value.items())
+            yield f"{key} differs: " + "; ".join(f"{value} on {', '.join(names)}" for value, names in by_value.items())
+
+
+def _heartbeat_warnings(settings: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
+    """Yield a warning for each node whose election timeout is too short for another node's heartbeats."""
     longest_ms = max((own["heartbeat_interval"] for own in settings.values()), default=0.0)
     needed_ms = _HEARTBEATS_PER_TIMEOUT * longest_ms
     for name, own in settings.items():

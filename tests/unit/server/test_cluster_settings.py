@@ -4,9 +4,11 @@ import asyncio
 from contextlib import AsyncExitStack
 from functools import wraps
 
+import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._core.protocol import admin
 from aegis_replication.cli.setting_differences import setting_differences
 from aegis_replication.errors import ChangeRefused, ConfigError, LimitExceeded, NotEverywhere, PermissionDenied
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -39,14 +41,14 @@ async def test_a_joiner_inherits_the_settings_of_the_initial_voters(shards):
 @virtual
 async def test_a_change_reaches_connected_clients_and_a_node_that_was_down(shards):
     async with aegis.LocalCluster(3, shards=shards, seed=1) as cluster:
-        db, admin = cluster.client(), cluster.client()
+        db, operator = cluster.client(), cluster.client()
         await db.put("k", "v")
         await asyncio.sleep(0.5)
         await cluster.kill("n3")
 
-        await admin.cluster_settings(value_bytes=8 * MIB)
+        await operator.cluster_settings(value_bytes=8 * MIB)
         await db.put("k", bytes(8 * MIB))
-        await admin.cluster_settings(consistency_level="all", value_bytes=1024)
+        await operator.cluster_settings(consistency_level="all", value_bytes=1024)
 
         with pytest.raises(NotEverywhere):
             await db.put("other", "v", timeout=1)
@@ -105,3 +107,13 @@ async def test_a_change_needs_valid_values_an_admin_and_the_new_format():
         with pytest.raises(ChangeRefused, match="upgrade"):
             await db.cluster_settings(consistency_level="one")
         assert (await db.members()).settings is None
+        assert not [*setting_differences([cluster.nodes["n1"].status()], "n1")]
+
+
+@virtual
+async def test_a_leader_of_an_earlier_release_is_named_as_the_obstacle(monkeypatch):
+    monkeypatch.setattr(admin, "_REQUESTS", msgspec.msgpack.Decoder(admin.Members | admin.Transfer))
+
+    async with aegis.open() as db:
+        with pytest.raises(ChangeRefused, match="upgrade it first"):
+            await db.cluster_settings(value_bytes=2000)

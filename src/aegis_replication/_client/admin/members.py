@@ -1,6 +1,7 @@
 """The client's idempotent methods for listing and changing cluster membership."""
 
 import asyncio
+import re
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
@@ -38,6 +39,7 @@ from aegis_replication._core.protocol.admin import (
 from aegis_replication.errors import (
     AegisError,
     ChangePending,
+    ChangeRefused,
     DeadlineExceeded,
     InvalidArgument,
     Refused,
@@ -49,6 +51,9 @@ PAUSE_SECONDS: Final = 0.1  # polling interval while a change is pending
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
+
+_UNKNOWN_REQUEST: Final = re.compile(r"not a request about \w+: Invalid value ('\w+') - at `\$\[0\]`")
+"""The reply of a node whose release predates an ADMIN or MANAGE request."""
 
 
 class MembersClient:
@@ -235,6 +240,10 @@ class MembersClient:
             self._router.send(call)
             try:
                 return await call.future
+            except InvalidArgument as error:
+                if unknown := _UNKNOWN_REQUEST.search(str(error)):
+                    raise ChangeRefused(f"the leader doesn't support {unknown[1]} requests: upgrade it first") from None
+                raise
             except ChangePending:
                 if loop.time() + PAUSE_SECONDS >= deadline:
                     raise
