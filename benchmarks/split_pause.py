@@ -54,9 +54,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mebibytes", type=int, default=64)
     parser.add_argument("--strategy", choices=("range", "hash"), default="range")
+    parser.add_argument("--store", choices=("memory", "disk"), default="memory")
     options = parser.parse_args()
     sharding = Sharding(options.strategy, shard_count=1, split_bytes=0)
-    with tempfile.TemporaryDirectory() as directory, LocalProcesses(Path(directory), sharding=sharding) as cluster:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalProcesses(Path(directory), sharding=sharding, store=options.store) as cluster,
+    ):
         cluster.start()
         print(json.dumps(asyncio.run(measure(cluster.endpoints, options.mebibytes))))
 

@@ -1,5 +1,6 @@
 """The contract of OrderedStore. To test another implementation, add it to the fixture `store`."""
 
+from contextlib import closing
 from itertools import chain, product
 from random import Random
 
@@ -13,17 +14,31 @@ from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import OrderedStore
+from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._state.rocks import RocksEngine
+from aegis_replication.storage._state.table_space import TableSpace
 
 KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff", repeat=length))
 ITEM = (b"v", 1)
 
 
-@pytest.fixture(params=[MemoryStore])
-def store(request):
-    """Return an empty store that exposes nothing but the interface."""
-    inner = request.param()
-    names = ["__len__", *(name for name in vars(OrderedStore) if not name.startswith("_"))]
-    return type("Store", (), {name: lambda _, *args, name=name: getattr(inner, name)(*args) for name in names})()
+@pytest.fixture(params=["memory", "disk", "disk after a split"])
+def store(request, tmp_path):
+    """Return an empty store. One in memory exposes nothing but the interface."""
+    if request.param == "memory":
+        inner = MemoryStore()
+        names = ["__len__", *(name for name in vars(OrderedStore) if not name.startswith("_"))]
+        calls = {name: lambda _, *args, name=name, **kwargs: getattr(inner, name)(*args, **kwargs) for name in names}
+        yield type("Store", (), calls)()
+        return
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        store = DiskStore(TableSpace(engine, Random(0)), 1, batch_bytes=1000)
+        if request.param == "disk after a split":
+            finish(store.restore([rows(*KEYS)]))
+            finish(store.split_off(b"\xff" * 8, 100, is_hashed=True))
+            for key in KEYS:
+                store.delete(key)
+        yield store
 
 
 def rows(*keys):
@@ -60,6 +75,7 @@ def test_a_store_behaves_like_a_sorted_dict(store, seed):
 
         expected = within(model, start, end)
         assert list(store.items(start, end)) == expected
+        assert list(store.items(start, end, reverse=True)) == expected[::-1]
         assert list(store.keys(start, end)) == [key for key, _ in expected]
         assert (store.count(start, end), len(store), store.get(start)) == (len(expected), len(model), model.get(start))
 

@@ -22,7 +22,7 @@ from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
-from aegis_replication._server.node.startup import bootstrap_settings
+from aegis_replication._server.node.startup import bootstrap_settings, check_store
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.remembered import stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig
@@ -102,6 +102,7 @@ async def make_node(config: NodeConfig) -> Node:
             founding_refusal=founding_refusal,
             shards=shards,
             rescue_digest=rescue_digest,
+            store=config.storage.store,
         ),
         storage=storage,
         peers=make_peers(
@@ -132,6 +133,7 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
     Returns the TLS credentials and the digest of the rescue token. Raises ConfigError or StorageError.
     """
     config.raft_config()
+    check_store(config.storage.store, (), has_directory=True)
     credentials = load_credentials(config.tls(), config.node_id)
     rescue_digest = read_rescue_digest(config)
     if config.node.http:

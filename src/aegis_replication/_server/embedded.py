@@ -33,7 +33,7 @@ from aegis_replication._server.assembly import (
 from aegis_replication._server.joining import join
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
-from aegis_replication._server.node.startup import close_machines
+from aegis_replication._server.node.startup import check_store, close_machines
 from aegis_replication.config.remembered import remember_address
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
@@ -41,7 +41,7 @@ from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.storage.base import Storage
+from aegis_replication.storage.base import Storage, StoreKind
 from aegis_replication.storage.directory import has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
@@ -115,6 +115,7 @@ class EmbeddedNode:
         insecure: bool = False,
         joins: bool = False,
         shards: ShardSettings | None = None,
+        store: StoreKind = "auto",
         random: Random | None = None,
         settings: ClusterSettings | None = None,
         config: NodeConfig | None = None,
@@ -141,6 +142,8 @@ class EmbeddedNode:
         check_kind(self.kind, "transport")
         self._make_peers, self._make_clients = port_makers(self.kind)
         self._storage = storage
+        check_store(store, (), has_directory=storage is not None and storage != "memory")
+        self._store = store
         self._kept: MemoryStorage | None = None  # a storage in memory, kept between two starts as a disk would be
         self._state_machine = state_machine
         self._random = random or Random()
@@ -360,6 +363,7 @@ class EmbeddedNode:
                 rescue_digest=read_rescue_digest(self._config),
                 checks_peers=self.checks_peers,
                 shards=self._shards,
+                store=self._store,
             ),
             storage=storage,
             peers=self._transport or self._make_transport(own),

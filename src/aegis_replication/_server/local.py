@@ -36,6 +36,7 @@ from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.storage.directory import has_identity, read_identity
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.kinds import TransportKind, dialed_by
@@ -59,6 +60,7 @@ def open(
     http: str = "",
     cluster: str | None = None,
     state_machine: MachineLike = None,
+    store: StoreKind = "auto",
     own_thread: bool = False,
     transport: TransportKind | None = None,
     tls: Tls | None = None,
@@ -117,6 +119,8 @@ def open(
     For every node:
 
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
+      converts back. By default a directory keeps its store, and a new one uses memory.
     * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
       longer than an election timeout (150 ms) makes another node the leader.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
@@ -136,6 +140,7 @@ def open(
         node_id=node_id,
         peers=peers,
         http=http,
+        store=store,
         cluster=cluster,
         state_machine=state_machine,
         transport=transport,
@@ -364,6 +369,7 @@ class LocalCluster:
       h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
     * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
+    * `store`: "disk" keeps the keys and values in RocksDB, as in `open`. It needs `directory`.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
@@ -377,6 +383,7 @@ class LocalCluster:
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
+        store: StoreKind = "auto",
         consistency_level: DefaultLevel | None = None,
         value_bytes: int | None = None,
         **raft: Unpack[RaftOptions],
@@ -392,6 +399,7 @@ class LocalCluster:
         self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
         self._directory, self._state_machine, self._raft = directory, state_machine, raft
         self._random = Random(seed)
+        self._store = store
         self._initial_voters = [f"n{number}" for number in range(1, size + 1)]
         self._members: dict[NodeId, EmbeddedNode] = {}
         for _ in range(size):
@@ -410,6 +418,7 @@ class LocalCluster:
             state_machine=self._state_machine,
             network=self._network,
             local_ports=self._local_ports,
+            store=self._store,
             joins=name not in self._initial_voters,
             shards=shard_arguments(shards, f"h{number}", ""),
             random=Random(self._random.getrandbits(64)),

@@ -19,6 +19,7 @@ from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.kinds import TransportKind, without_scheme
@@ -52,6 +53,7 @@ def embedded_node(
     host: str = "",
     zone: str = "",
     settings: ClusterSettings | None = None,
+    store: StoreKind = "auto",
     allows_shards: bool = True,
 ) -> EmbeddedNode:
     """Return the node that these arguments describe, without starting it. Raises ConfigError."""
@@ -108,6 +110,7 @@ def embedded_node(
         shards=shard_settings if allows_shards else None,
         settings=merged(settings, file.explicit_settings()) if settings else file.explicit_settings(),
         config=file,
+        store=file.storage.store if store == "auto" else store,
         bootstrap_refusal=refusal,
     )
 

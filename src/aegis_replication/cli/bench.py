@@ -42,6 +42,7 @@ _COLUMNS = (
     "generator_cpu",
     "resident_bytes",
     "transport",
+    "store",
     "tls",
     "errors",
     "elections",
@@ -82,6 +83,7 @@ def kv(
     lease: Annotated[bool, Parameter(negative=())] = False,
     api: Annotated[bool, Parameter(negative=())] = False,
     transport: Literal["tcp", "grpc"] = "tcp",
+    store: Literal["memory", "disk"] = "memory",
     tls: Annotated[bool, Parameter(negative=())] = False,
     tls_cert: str = "",
     tls_key: str = "",
@@ -130,6 +132,8 @@ def kv(
         Through the client library (one client, --clients tasks) instead of the bare protocol.
     transport
         The transport between nodes and clients.
+    store
+        Where the local nodes keep their keys and values.
     tls
         Require TLS, with generated certificates.
     tls_cert
@@ -168,6 +172,7 @@ def kv(
         lease=lease,
         api=api,
         transport=kind_of(endpoints) if endpoints and "://" in endpoints else transport,
+        store=store,
         tls=tls,
         client_tls=client_tls,
         login=Login(find_token(token_file), client_tls, insecure=insecure),
@@ -204,6 +209,7 @@ def failover(
     clients: int = 4,
     seed: int = 0,
     transport: Literal["tcp", "grpc"] = "tcp",
+    store: Literal["memory", "disk"] = "memory",
     tls: Annotated[bool, Parameter(negative=())] = False,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
@@ -231,6 +237,8 @@ def failover(
         The random seed for the timing of faults.
     transport
         The transport between nodes and clients.
+    store
+        Where the local nodes keep their keys and values.
     tls
         Require TLS, with generated certificates.
     loop
@@ -246,6 +254,7 @@ def failover(
         clients=clients,
         seed=seed,
         transport=transport,
+        store=store,
         tls=tls,
         loop=loop,
     )

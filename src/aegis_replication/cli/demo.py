@@ -61,6 +61,7 @@ def demo(
     add: int = 0,
     lose: str | None = None,
     transport: Literal["tcp", "grpc"] = "tcp",
+    store: Literal["auto", "memory", "disk"] = "auto",
     tls: Annotated[bool, Parameter(negative=())] = False,
     port: int | None = None,
     data: Path | None = None,
@@ -89,6 +90,8 @@ def demo(
         With --shards and --check: this node is killed permanently, and its replicas are rebuilt.
     transport
         The transport between nodes and clients.
+    store
+        Where the local nodes keep their keys and values. auto: as their directories do, memory for new ones.
     tls
         Require TLS, with generated certificates.
     port
@@ -125,6 +128,7 @@ def demo(
             http=http,
             tls=tls,
             transport=transport,
+            store=store,
             port=port,
         ) as cluster,
     ):

@@ -25,6 +25,7 @@ from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config, remember_address
 from aegis_replication.errors import ConfigError
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
 
 app = App(
@@ -85,6 +86,7 @@ def start(
     zone: str | None = None,
     http: str | None = None,
     transport: TransportKind | None = None,
+    store: StoreKind | None = None,
     learner: Annotated[bool | None, Parameter(negative=())] = None,
     priority: int | None = None,
     cluster: str | None = None,
@@ -137,6 +139,9 @@ def start(
         The listen address for probes and Prometheus, such as 127.0.0.1:7482. Default: disabled.
     transport
         The transport for peers and clients. Default: tcp. both: as grpc, and clients may speak TCP too.
+    store
+        Where keys and values are kept. Naming the other store converts the directory. Default: auto, which is the
+        store that the directory has, and memory for a new one.
     learner
         With --join: stay a learner, which replicates the log but doesn't vote.
     priority
@@ -192,6 +197,7 @@ def start(
             "node.zone": zone,
             "node.http": http,
             "transport.kind": transport,
+            "storage.store": store,
             "node.learner": learner,
             "node.loop": loop,
             "node.log_level": log_level,

@@ -86,7 +86,7 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
         try:
             if reader.group == CATALOG_GROUP:
                 raise InvalidArgument(f"{path} is the catalog and holds no keys: name the snapshot of a shard")
-            _print(reader.pieces(), format.output)
+            _print(_pieces(reader), format.output)
         finally:
             reader.close()
 
@@ -118,7 +118,7 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
     else:
         reader = _open(path)
         try:
-            facts = _facts(path, reader.group, reader.meta, reader.pieces(), reader.piece_count)
+            facts = _facts(path, reader.group, reader.meta, _pieces(reader), reader.piece_count)
             print_record({"type": "snapshot", "size_bytes": reader.size, **facts}, format.output)
         finally:
             reader.close()
@@ -146,6 +146,17 @@ def _open(path: Path) -> SnapshotReader:
                 f"{path} is not a backup or snapshot, or its first bytes are damaged: name another file"
             )
     return SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))
+
+
+def _pieces(reader: SnapshotReader) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot file. The rows of a checkpoint are read from its data directory."""
+    if not reader.is_checkpoint:
+        yield from reader.pieces()
+        return
+    with Inspection(Path(reader.path).resolve().parents[1]) as inspection:
+        view = SnapshotView(reader.group, reader.path, reader.meta, reader.size, reader.piece_count)
+        inspection.snapshots()
+        yield from inspection.pieces(view)
 
 
 def _facts(

@@ -51,6 +51,7 @@ def verify(
     history: Path | None = None,
     check: Path | None = None,
     transport: Literal["tcp", "grpc"] = "tcp",
+    store: Literal["memory", "disk"] = "memory",
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
     data: Path | None = None,
     quiet: Annotated[bool, Parameter(negative=())] = False,
@@ -90,6 +91,8 @@ def verify(
         Check the history in this file; nothing is started.
     transport
         The transport between nodes and clients.
+    store
+        Where the local nodes keep their keys and values.
     loop
         The nodes' event loop.
     data
@@ -108,6 +111,7 @@ def verify(
         faults=faults_of(faults, workload),
         seed=seed,
         transport=transport,
+        store=store,
         loop=loop,
         workload=workload,
         shards=shards,

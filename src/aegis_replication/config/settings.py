@@ -19,6 +19,7 @@ from aegis_replication.config.sharding import (
     site_of,
 )
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
@@ -165,6 +166,14 @@ class TransportSection(_Section, frozen=True):
     )
 
 
+class StorageSection(_Section, frozen=True):
+    """[storage]: where this node keeps its keys and values."""
+
+    store: Annotated[StoreKind, _about("memory or disk; auto: what the data directory has, memory for a new one")] = (
+        "auto"
+    )
+
+
 class LimitsSection(_Section, frozen=True):
     """[limits]: limits on value size and connections."""
 
@@ -186,6 +195,7 @@ SECTIONS: Final[dict[str, type[_Section]]] = {
     "raft": RaftSection,
     "sharding": ShardingSection,
     "transport": TransportSection,
+    "storage": StorageSection,
     "limits": LimitsSection,
 }
 
@@ -241,6 +251,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     raft: Any = RaftSection()
     sharding: ShardingSection = ShardingSection()
     transport: TransportSection = TransportSection()
+    storage: StorageSection = StorageSection()
     limits: LimitsSection = LimitsSection()
     origins: dict[str, str] = {}
 

@@ -85,6 +85,13 @@ class BitRot:
                 host.disk.flip(path, random.randrange(size), random.randrange(8))
             self._cluster.faults["rot_snapshot"] += 1
 
+    def claim_state(self, host: Host) -> bool:
+        """Return whether the states on `host` may be corrupted now. If so, no other node's are until their repair."""
+        is_allowed = self._is_state_sent and self._may_corrupt([host])
+        if is_allowed:
+            self.struck.add(host.node)
+        return is_allowed
+
     def rot_sent(self, random: Random) -> None:
         """Flip a bit in the cached copy of a snapshot that a leader may have to send."""
         for host in self._cluster.hosts.values():
@@ -111,6 +118,8 @@ class BitRot:
         """Whether all corrupted disks are repaired, as far as their nodes know."""
         for node in sorted(self.struck):
             host = self._cluster.hosts[node]
+            if host.disk.store is not None and host.disk.store.needs_repair:
+                continue
             if host.is_up and not any(each.raft.repair.is_needed for each in host.engine.replicas.values()):
                 self.struck.discard(node)
         return not self.struck

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from aegis_replication.simulation.sectors import SectorFile
+from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.storage.files import Mode
 
 ROOT: Final = "disk"
@@ -61,7 +62,7 @@ class SimulatedDisk:
 
     # fmt: off
     __slots__ = ("beside", "calls", "cut_at", "durable_writes", "failed", "failing", "faults", "full", "full_in_place",
-                 "is_awaited", "own", "random", "speed", "spent_ms", "_dead", "_directories",
+                 "is_awaited", "own", "random", "speed", "spent_ms", "store", "_dead", "_directories",
                  "_durable_directories", "_durable_names", "_flips", "_handles", "_in_memory", "_locks", "_names",
                  "_next_handle", "_pending", "_promised")
     # fmt: on
@@ -76,6 +77,7 @@ class SimulatedDisk:
         # State outside files, by group, and the callbacks that apply a power cut to it.
         self.own: dict[int, Any] = {}
         self.beside: list[Callable[[Losing], None]] = []
+        self.store: SimulatedEngine | None = None  # if the node uses the disk store
         # `failing`: the next flush returns EIO. `full`: no file can grow. `full_in_place`: overwrites fail too, as on a
         # copy-on-write file system. Only the last two outlast a process.
         self.failing = False
@@ -110,6 +112,7 @@ class SimulatedDisk:
         (
             twin._names, twin._directories, twin._durable_names, twin._durable_directories, twin._pending
         ) = deepcopy(parts)  # fmt: skip
+        twin.store = self.store and self.store.copy()
         return twin
 
     # --- the calls of Files ---
@@ -338,7 +341,7 @@ class SimulatedDisk:
     @property
     def is_damaged(self) -> bool:
         """Whether any flipped bit has not been overwritten."""
-        return bool(self._flips)
+        return bool(self._flips) or (self.store is not None and self.store.needs_repair)
 
     def put_back(self) -> None:
         """Restore all flipped bits that were not overwritten."""

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 from xxhash import xxh3_128
 
@@ -27,7 +27,7 @@ class Run(ABC):
     Each phase may raise InvariantBroken.
     """
 
-    counted: ClassVar[tuple[str, ...]]  # the keys of `cluster.faults` that the report lists
+    counted: tuple[str, ...]  # the keys of `cluster.faults` that the report lists
     cluster: Cluster
 
     @abstractmethod

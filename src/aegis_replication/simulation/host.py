@@ -30,9 +30,11 @@ from aegis_replication.simulation.host_settings import WALL_EPOCH_MS, HostSettin
 from aegis_replication.simulation.log_work import LogWork
 from aegis_replication.simulation.snapshot_chunks import HeldSnapshots, read_backup_chunk
 from aegis_replication.simulation.snapshot_saving import SnapshotSaving
+from aegis_replication.simulation.store_work import open_state
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.turn_host import TurnHost
-from aegis_replication.storage.base import Storage
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage.base import SnapshotStore, Storage
 
 
 class ProcessId(NamedTuple):
@@ -62,6 +64,7 @@ class Host:
         "connections",
         "damage",
         "disk",
+        "disk_state",
         "engine",
         "flushes",
         "incarnation",
@@ -123,6 +126,7 @@ class Host:
         # Of the current process.
         self.engine: ReplicationEngine
         self.storage: Storage
+        self.disk_state: DiskState | None = None
         self.flushes = 0
         self.connections: dict[NodeId, ProcessId] = {}  # by peer: the process that it is connected with
         self.peers: dict[NodeId, str] = {}  # the nodes that its engine wants connections with
@@ -145,6 +149,10 @@ class Host:
     def replica(self, group: GroupId) -> Replica:
         """Return the node's replica of `group`."""
         return self.engine.replicas[group]
+
+    def sendable(self, group: GroupId) -> SnapshotStore:
+        """Return where the snapshots of `group` are that followers and backups can be sent."""
+        return self.storage.snapshots if self.disk_state is None else self.disk_state.sendable(group)
 
     def take_touched(self) -> Mapping[GroupId, Replica]:
         """Return the replicas that may have changed since the last call."""
@@ -184,6 +192,7 @@ class Host:
             f"group {group} {each.base} + {len(each.entries)}" for group, each in sorted(recovered.items())
         )
         self.trace.note(self.node, "starts from", found or "an empty disk")
+        self.disk_state = open_state(self, self._when_free)
         self.engine = self._make_engine(recovered)
         for replica in self.engine.replicas.values():
             if replica.raft.repair.lacks_state and not self.disk.is_damaged:
@@ -219,6 +228,7 @@ class Host:
             snapshot_pieces=pieces,
             limits=self.settings.limits,
             introduction=self.introduction,
+            open_store=None if self.disk_state is None else self.disk_state.open_store,
         )
 
     @property
@@ -339,7 +349,7 @@ class Host:
     def _send_backup_chunk(self, connection: int, group: GroupId, request: int, body: bytes) -> None:
         """Send a chunk of a snapshot for a backup. A busy process sends nothing: the client asks again."""
         if self.is_up and not self._is_busy():
-            chunk = read_backup_chunk(self.storage, self._held_snapshots, group, body)
+            chunk = read_backup_chunk(self.storage, self.sendable(group), self._held_snapshots, group, body)
             self.send(self.node, f"#{connection}", wire.encode_reply(request, wire.OK, chunk))
 
     def queue_peer_event(self, event: PeerRefused | PeerDisconnected | PeerConnected) -> None:

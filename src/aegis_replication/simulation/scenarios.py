@@ -7,12 +7,14 @@ from typing import Final
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
+from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.replication_factor import ReplicationFactorRun
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
+from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.simulation.variants import VARIANTS
 
 SCENARIOS: Final[Mapping[str, Scenario]] = {
@@ -26,6 +28,16 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         "the replication factor rises and falls", ReplicationFactorRun, shards_min=1, shards_default=3
     ),
     "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2, shards_default=3),
+    "disk-store": Scenario(
+        "replication with the disk store and its faults",
+        partial(DiskStoreRun, partial(ReplicationRun, subject=KeyValueSubject())),
+    ),
+    "disk-store-shards": Scenario(
+        "shards on the disk store", partial(DiskStoreRun, ShardedRun), shards_min=1, shards_default=3
+    ),
+    "disk-store-transactions": Scenario(
+        "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2, shards_default=3
+    ),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 

@@ -22,13 +22,15 @@ HeldSnapshots: TypeAlias = dict[tuple[GroupId, EntryId], SnapshotHold]
 """Snapshots that clients are copying. Their files stay when newer snapshots replace them."""
 
 
-def read_backup_chunk(storage: Storage, held: HeldSnapshots, group: GroupId, body: bytes) -> bytes:
+def read_backup_chunk(
+    storage: Storage, snapshots: SnapshotStore, held: HeldSnapshots, group: GroupId, body: bytes
+) -> bytes:
     """Return the result of a request for a chunk of a snapshot, encoded, and hold the snapshot for further requests.
 
     Size and chunk are empty if the snapshot is gone.
     """
     snapshot, offset = wire.decode_backup_read(body)
-    file = held.get((group, snapshot)) or storage.snapshots.hold(group, snapshot)
+    file = held.get((group, snapshot)) or snapshots.hold(group, snapshot)
     found = (0, b"") if file is None else (file.size, file.read(offset, BACKUP_CHUNK_BYTES))
     if file is not None:
         held[group, snapshot] = file

@@ -32,8 +32,8 @@ class SnapshotSaving:
     ) -> None:
         self._host, self._random = host, random
         self._guard, self._is_busy = guard, is_busy
-        # The snapshots that are being written, by the number of their process and their group.
-        self._writers: dict[tuple[int, GroupId], Any] = {}
+        # The snapshots that are being written, by the number of their process, their group and their kind.
+        self._writers: dict[tuple[int, GroupId, str], Any] = {}
         self.stalled_until_ms = 0.0  # no piece is written before then
 
     def begin(self, request: SnapshotRequest) -> None:
@@ -44,7 +44,7 @@ class SnapshotSaving:
         elif isinstance(request, DropSnapshots):
             self._drop(request.group)
         elif isinstance(request, ReadChunk):
-            read = read_chunk(host.storage.snapshots, request)
+            read = read_chunk(host.sendable(request.group), request)
             host.disk.faults["rot_sent_snapshot"] += read.is_damaged
             host.queue_answer(read)
         else:
@@ -61,21 +61,28 @@ class SnapshotSaving:
     def _drop(self, group: GroupId) -> None:
         """Delete the snapshots of a group that has left the node, and give up the one that is being written."""
         host = self._host
-        if writer := self._writers.pop((host.life, group), None):
-            writer.abort()
+        for key in [key for key in self._writers if key[:2] == (host.life, group)]:
+            self._writers.pop(key).abort()
         host.storage.snapshots.drop(group)
+        if host.disk_state is not None:
+            host.disk_state.drop(group)
         host.trace.note(host.node, "has freed group", group)
         host.watcher.on_dropped(host, group)
         host.queue_answer(SnapshotsDropped(group))
 
     def _create_file(self, request: SaveSnapshot) -> None:
         """Create the snapshot's file. Its first piece follows a little later."""
+        state = self._host.disk_state
         try:
-            writer = self._host.storage.snapshots.create(request.group, request.meta)
+            if request.kind == "checkpoint":
+                state.flush()
+                writer = state.snapshots.create(request.group, request.meta, is_checkpoint=True)
+            else:
+                writer = self._host.sendable(request.group).create(request.group, request.meta)
         except StorageError as error:
             self._fail(request, error)
         else:
-            self._writers[self._host.life, request.group] = writer
+            self._writers[self._host.life, request.group, request.kind] = writer
             self._schedule_piece(self._host.life, request, writer, request.pieces)
 
     def _schedule_piece(self, *arguments: Any) -> None:
@@ -87,12 +94,12 @@ class SnapshotSaving:
     def _fail(self, request: SaveSnapshot, error: Exception) -> None:
         """Answer that the snapshot couldn't be saved."""
         self._host.trace.note(self._host.node, "has no snapshot:", str(error))
-        self._host.queue_answer(SnapshotFailed(request.group))
+        self._host.queue_answer(SnapshotFailed(request.group, request.kind == "export"))
 
     def _write_when_free(self, life: int, request: SaveSnapshot, writer: Any, pieces: Iterator[bytes]) -> None:
         """Write the next piece as soon as process `life` is free. Do nothing if the process or the group is gone."""
         host = self._host
-        if life != host.life or self._writers.get((life, request.group)) is not writer:
+        if life != host.life or self._writers.get((life, request.group, request.kind)) is not writer:
             return
         if self._is_busy():
             host.clock.after(1.0, self._write_when_free, life, request, writer, pieces)
@@ -114,7 +121,10 @@ class SnapshotSaving:
             self._fail(request, error)
         else:
             host.trace.note(host.node, "has saved snapshot", request.meta.id)
-            host.watcher.on_snapshot(host, request.group, request.meta)
-            host.queue_answer(SnapshotSaved(request.group, request.meta, size_bytes))
-        del self._writers[host.life, request.group]
+            if request.kind == "checkpoint":
+                host.disk_state.space.on_checkpoint_durable(request.group)
+            if request.kind != "export":
+                host.watcher.on_snapshot(host, request.group, request.meta)
+            host.queue_answer(SnapshotSaved(request.group, request.meta, size_bytes, request.kind == "export"))
+        del self._writers[host.life, request.group, request.kind]
         host.disk.spent_ms = 0.0

@@ -26,6 +26,7 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
+from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._tracking.commands import TrackingCommands
 from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of, next_item
 from aegis_replication.state_machine._tracking.queries import TrackingQueries
@@ -516,8 +517,10 @@ class KeyValueMachine:
         following = last + b"\0"
         return None if next(self.store.keys(following, end), None) is None else following
 
-    def _count(self, query: Count) -> int:
-        """Return how many keys a range has."""
+    def _count(self, query: Count) -> Any:
+        """Return how many keys a range has. A store on disk has to read them, so a large range returns Steps."""
+        if isinstance(self.store, PersistentStore):
+            return first_step(self.store.count_in_steps(query.start, query.end))
         return self.store.count(query.start, query.end)
 
     def _stats(self, query: Stats) -> MachineStats:
@@ -529,7 +532,11 @@ class KeyValueMachine:
     def freeze(self) -> Iterator[bytes]:
         """Return a consistent snapshot of the state, as pieces that are built on demand."""
         tracked = () if self.tracked is None else freeze_tracked(self.tracked, self.now_ms)
-        return chain([self._encode_head(len(self))], tracked, map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES)))
+        if isinstance(self.store, PersistentStore):
+            rows = self.store.freeze(PIECE_BYTES)
+        else:
+            rows = map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES))
+        return chain([self._encode_head(len(self))], tracked, rows)
 
     def _encode_head(self, keys: int) -> bytes:
         """Return the first piece of a snapshot that has the current revision and this number of keys."""
@@ -559,7 +566,13 @@ class KeyValueMachine:
         if head.format_version == FORMAT_TRACKED:
             tracked, now_ms = yield from restore_tracked(stream, self.make_tables())
             decode = partial(restore_items, tracked)
-        yield from self.store.restore(_check_count(map(decode, stream), head.keys))
+        first = list(islice(stream, 1))
+        if isinstance(self.store, PersistentStore) and first and (reference := reference_in(first[0])):
+            if any(stream) or reference.keys != head.keys:
+                raise ProtocolError(f"a checkpoint of {head.keys} keys refers to other rows")
+            yield from self.store.attach(reference)
+        else:
+            yield from self.store.restore(_check_count(map(decode, chain(first, stream)), head.keys))
         self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
         self._rebuild_handlers()
         self._pending = None  # a snapshot may replace a half-applied entry

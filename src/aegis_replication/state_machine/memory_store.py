@@ -29,14 +29,16 @@ class MemoryStore:
     def __len__(self) -> int:
         return len(self._items)
 
-    def keys(self, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+    def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys of a range."""
-        keys: Iterator[bytes] = self._keys.irange(start, end, (True, False))
+        keys: Iterator[bytes] = self._keys.irange(start, end, (True, False), reverse)
         return keys
 
-    def items(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, Stored]]:
+    def items(
+        self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over the keys and items of a range."""
-        keys, lookups = tee(self.keys(start, end))
+        keys, lookups = tee(self.keys(start, end, reverse=reverse))
         return zip(keys, map(self._items.__getitem__, lookups), strict=True)
 
     def count(self, start: bytes, end: bytes | None) -> int:

@@ -32,10 +32,12 @@ class OrderedStore(Protocol):
     def get(self, key: bytes, /) -> Stored | None:
         """Return the item of `key`, or None."""
 
-    def keys(self, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+    def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate lazily over the keys of a range. The next write invalidates the iterator."""
 
-    def items(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, Stored]]:
+    def items(
+        self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate lazily over the keys and items of a range. The next write invalidates the iterator."""
 
     def count(self, start: bytes, end: bytes | None) -> int:

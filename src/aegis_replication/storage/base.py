@@ -1,7 +1,7 @@
 """The storage protocols, implemented by data directories and by in-memory storage."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import Literal, Protocol, TypeAlias
 
 import msgspec
 
@@ -19,6 +19,9 @@ FORMAT_FIRST = 1
 FORMAT_RENEWED = 2  # adds `Identity.first_incarnation`
 FORMAT_SHARDED = 3  # of a sharded cluster, from its first byte: a catalog instead of group 1, and GONE records
 FORMAT_OBJECTS = 4  # from the node's first object on: adds its own group, and `Identity.was_sharded`
+
+StoreKind: TypeAlias = Literal["auto", "memory", "disk"]
+"""Where a node keeps its keys and values. "auto" is the store that its directory has, and memory for a new one."""
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +83,7 @@ class StorageStats(msgspec.Struct, frozen=True):
     reserve_bytes: int = 0  # space reserved for votes, and for writes that free space
     free_bytes: int = 0  # of the file system, for this process; 0 with `size_bytes` if the system doesn't say
     size_bytes: int = 0  # of the file system
+    store: str = "memory"  # where the keys and values are kept: "memory" or "disk"
 
 
 class SnapshotWriter(Protocol):

@@ -25,7 +25,9 @@ from aegis_replication.errors import (
     cure_of,
 )
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
-from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._state.opening import open_state
+from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats, StoreKind
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.recycling import Recycler
@@ -59,6 +61,7 @@ class DirectoryStorage:
         self._wal = Wal(files, f"{path}/{LOG_NAME}", identity, segment_bytes)
         self._recycler = Recycler(files, self._wal)
         self._is_recovered = False
+        self.state: DiskState | None = None  # the disk store, once `open_store` has opened it
         # Messages about the repairs that `recover` made to the log.
         self._log_notes: list[str] = []
         # The type of the file system; "" until it is first asked for. It doesn't change.
@@ -129,6 +132,12 @@ class DirectoryStorage:
         self._is_recovered = True
         return groups
 
+    def open_store(self, store: StoreKind) -> DiskState | None:
+        """After `recover`, open the disk store, or return None for the memory store. Converts if necessary."""
+        with storage_errors(self.path):
+            self.state = open_state(self.snapshots, store)
+        return self.state
+
     @property
     def notes(self) -> Sequence[str]:
         """Messages about the repairs that `recover` made to the log and snapshots, and about harmless damage."""
@@ -156,6 +165,8 @@ class DirectoryStorage:
     @property
     def room_bytes(self) -> int | None:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
+        if self.state is not None and self.state.engine.full:
+            return 0
         return self._wal.room_bytes
 
     def flush(self) -> None:
@@ -207,19 +218,23 @@ class DirectoryStorage:
         median_ms, p99_ms = flushes.percentiles_ms()
         free_bytes, size_bytes = self._files.space(self.path)
         self._filesystem = self._filesystem or self._files.filesystem(self.path)
+        state, state_bytes = self.state, self.snapshots.total_bytes
+        if state is not None:
+            state_bytes += state.engine.size_bytes + state.exports.total_bytes
         return StorageStats(
             flushes=flushes.count,
             flush_p50_ms=round(median_ms, 3),
             flush_p99_ms=round(p99_ms, 3),
             flush_mode=flushes.in_use,
-            live_bytes=wal.live.total_bytes + self.snapshots.total_bytes,
-            allocated_bytes=wal.allocated_bytes + self.snapshots.total_bytes,
+            live_bytes=wal.live.total_bytes + state_bytes,
+            allocated_bytes=wal.allocated_bytes + state_bytes,
             segments=wal.segment_count,
             filesystem=self._filesystem,
-            full=wal.room.full,
+            full=wal.room.full or (state.engine.full if state else ""),
             reserve_bytes=wal.segments.segment_bytes if wal.segments.has_reserve else 0,
             free_bytes=free_bytes,
             size_bytes=size_bytes,
+            store="memory" if state is None else "disk",
         )
 
     def close(self) -> None:
@@ -237,6 +252,8 @@ class DirectoryStorage:
             self._recycler.stop()
             self._wal.close()
             self.snapshots.close()
+            if self.state is not None:
+                self.state.engine.close()
             self._files.close(self._lock)
             self._lock = -1
 

@@ -9,8 +9,9 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import GroupId, LogIndex, Term
-from aegis_replication.errors import AegisError, CorruptRecord
+from aegis_replication.errors import AegisError, CorruptRecord, WrongIdentity
 from aegis_replication.log import NOTHING, Entry, HardState, Kind, RecoveredGroup, SnapshotMeta, read_frame_header
+from aegis_replication.storage._state.opening import full_pieces
 from aegis_replication.storage.directory import (
     LOG_NAME,
     SNAPSHOTS_NAME,
@@ -199,7 +200,19 @@ class Inspection:
             else:
                 if reader.group not in whole or whole[reader.group].index < reader.meta.index:
                     whole[reader.group] = reader.meta
-        return findings, whole
+        return findings or self._verify_store(), whole
+
+    def _verify_store(self) -> list[Finding]:
+        """Read all rows that checkpoints refer to, and return the first damage."""
+        try:
+            self._snapshots.find()
+            for group, meta in self._snapshots.checkpoints().items():
+                deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
+        except CorruptRecord as error:
+            return [Finding(DAMAGE, error.path, error.offset, f"expected {error.expected}, found {error.found}")]
+        except WrongIdentity as error:
+            return [Finding(DAMAGE, self._snapshots.path, 0, str(error))]
+        return []
 
     # --- groups ---
 
@@ -212,7 +225,7 @@ class Inspection:
             freed = replayed.gone - replayed.groups.keys()  # a start deletes what is left of their snapshots
             newest = {group: meta for group, meta in self._snapshots.find().items() if group not in freed}
             for group, meta in newest.items():
-                deque(self._snapshots.pieces(group, meta.id), maxlen=0)
+                deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
             for group, records in sorted(replayed.groups.items()):
                 for index, position in sorted(records.damaged.items()):
                     path, offset = self._segments.path_of(segment_of(position)), offset_of(position)
@@ -246,7 +259,7 @@ class Inspection:
 
     def pieces(self, snapshot: SnapshotView) -> Iterator[bytes]:
         """Return the machine's pieces of a snapshot. Reading a damaged one raises CorruptRecord."""
-        return self._snapshots.pieces(snapshot.group, snapshot.meta.id)
+        return full_pieces(self._snapshots, snapshot.group, snapshot.meta.id)
 
 
 def view(record: ChainRecord) -> RecordView:

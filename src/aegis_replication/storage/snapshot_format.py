@@ -16,6 +16,9 @@ MAGIC: Final = b"AEGISNAP"
 FORMAT_VERSION: Final = 1
 """The format of snapshot files. Followers and backups get the same bytes, and may be read by earlier programs."""
 
+FORMAT_CHECKPOINT: Final = 2
+"""The same layout, with pieces that may refer to the node's disk store. Such a file never leaves its directory."""
+
 HEAD: Final = Layout("<8sHHII")  # magic, format version, 0, group, bytes of the meta
 CHECKSUM: Final = Layout("<I")
 PIECE: Final = Layout("<II")  # bytes and checksum of the piece that follows; 0 and 0: the trailer begins here
@@ -56,10 +59,10 @@ def is_sealed(data: bytes) -> bool:
     return CHECKSUM.pack(crc32(data[: -CHECKSUM.size])) == data[-CHECKSUM.size :]
 
 
-def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str) -> bytes:
+def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str, version: int = FORMAT_VERSION) -> bytes:
     """Return the head of a snapshot file."""
     packed = _ENCODE((*msgspec.structs.astuple(meta), cluster))
-    return seal(HEAD.pack(MAGIC, FORMAT_VERSION, 0, group, len(packed)) + packed)
+    return seal(HEAD.pack(MAGIC, version, 0, group, len(packed)) + packed)
 
 
 class Framing:

@@ -9,6 +9,7 @@ from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.snapshot_format import (
     CHECKSUM,
+    FORMAT_CHECKPOINT,
     FORMAT_VERSION,
     HEAD,
     MAGIC,
@@ -53,9 +54,11 @@ class SnapshotReader:
         if len(head) != HEAD.size + meta_bytes + CHECKSUM.size or not is_sealed(head):
             found = f"checksum {crc32(head[: -CHECKSUM.size]):08x}"
             raise CorruptRecord(self.path, 0, "a head with a right checksum", found)
-        if version > FORMAT_VERSION:
+        self.is_checkpoint = version == FORMAT_CHECKPOINT
+        highest = FORMAT_CHECKPOINT if self._owns_file else FORMAT_VERSION  # a backup holds no checkpoints
+        if version > highest:
             raise IncompatibleVersion(
-                f"{self.path} has format {version}, this program knows 1 to {FORMAT_VERSION}: start a later program"
+                f"{self.path} has format {version}, this program knows 1 to {highest}: start a later program"
             )
         try:
             return group, *unpack_meta(rest[: -CHECKSUM.size]), head

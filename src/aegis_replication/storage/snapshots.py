@@ -20,7 +20,13 @@ from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.snapshot_arrival import Arrival
-from aegis_replication.storage.snapshot_format import check_owner, pack_head, snapshot_name
+from aegis_replication.storage.snapshot_format import (
+    FORMAT_CHECKPOINT,
+    FORMAT_VERSION,
+    check_owner,
+    pack_head,
+    snapshot_name,
+)
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshot_receiving import FileSnapshotReceiver
 from aegis_replication.storage.snapshot_writing import AppendedFile, FileSnapshotWriter, writing_snapshot
@@ -64,6 +70,8 @@ class FileSnapshots:
         # The newest snapshot of each group, and the bytes of its file.
         self._newest: dict[GroupId, SnapshotMeta] = {}
         self._sizes: dict[GroupId, int] = {}
+        # Whether each group's newest snapshot is a checkpoint.
+        self._checkpoints: dict[GroupId, bool] = {}
         # Damaged snapshots of groups that have no whole one. Their files are kept until there is one.
         self._damaged: dict[GroupId, set[EntryId]] = {}
         # The snapshot that is being sent to followers, and how far its file was verified while it was read.
@@ -131,6 +139,7 @@ class FileSnapshots:
         if reader.meta.id != snapshot:
             raise CorruptRecord(reader.path, 0, "the snapshot that the name says", f"{reader.meta.id}")
         self._newest[group], self._sizes[group] = reader.meta, reader.size
+        self._checkpoints[group] = reader.is_checkpoint
 
     def _note_damage(self, group: GroupId, snapshot: EntryId) -> None:
         """Stop using a damaged snapshot. Its file is kept until there is a whole one: the state may be nowhere else."""
@@ -195,15 +204,15 @@ class FileSnapshots:
 
     # --- making and keeping ---
 
-    def create(self, group: GroupId, meta: SnapshotMeta) -> FileSnapshotWriter:
+    def create(self, group: GroupId, meta: SnapshotMeta, *, is_checkpoint: bool = False) -> FileSnapshotWriter:
         """Begin a snapshot of this node's state. Raises DiskFailed; then nothing of it is left."""
         path = self.path_of(group, meta.id, "tmp")
         with writing_snapshot(path):
-            head, file = pack_head(group, meta, self.cluster), AppendedFile(self._files, path)
+            head = pack_head(group, meta, self.cluster, FORMAT_CHECKPOINT if is_checkpoint else FORMAT_VERSION)
+            enter = partial(self.enter, group, meta, is_checkpoint=is_checkpoint)
+            file = AppendedFile(self._files, path)
             try:
-                return FileSnapshotWriter(
-                    file, head, partial(self.publish, group, meta), partial(self.enter, group, meta), self.remove
-                )
+                return FileSnapshotWriter(file, head, partial(self.publish, group, meta), enter, self.remove)
             except BaseException:
                 file.drop()
                 raise
@@ -215,12 +224,13 @@ class FileSnapshots:
         self._files.rename(file.path, self.path_of(group, meta.id))
         self._files.sync_directory(self.path)
 
-    def enter(self, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> list[str]:
+    def enter(self, group: GroupId, meta: SnapshotMeta, size_bytes: int, *, is_checkpoint: bool = False) -> list[str]:
         """Make a published file the group's newest, unless a newer one came first. Returns the files to `remove`."""
         before = self._newest.get(group)
         if before is not None and before.index > meta.index:
             return [self.path_of(group, meta.id)]
         self._newest[group], self._sizes[group] = meta, size_bytes
+        self._checkpoints[group] = is_checkpoint
         older = {*self._damaged.pop(group, ()), *([before.id] if before is not None else [])}
         paths = [self.path_of(group, snapshot) for snapshot in sorted(older - {meta.id})]
         return paths + self.receiver.forget_part(group, meta.index)
@@ -234,6 +244,16 @@ class FileSnapshots:
     def newest(self, group: GroupId) -> SnapshotMeta | None:
         """Return the meta of the group's newest complete snapshot; None if there is none."""
         return self._newest.get(group)
+
+    def checkpoints(self) -> dict[GroupId, SnapshotMeta]:
+        """Return the newest snapshot of each group for which that is a checkpoint of the disk store."""
+        return {group: meta for group, meta in self._newest.items() if self._checkpoints[group]}
+
+    def retire(self, group: GroupId) -> list[str]:
+        """Stop using the group's newest snapshot. Returns the files to `remove`."""
+        newest = self._newest.get(group)
+        self.forget(group)
+        return [] if newest is None else [self.path_of(group, newest.id)]
 
     def pieces(self, group: GroupId, snapshot: EntryId) -> Iterator[bytes]:
         """Yield the machine's pieces of a snapshot, verified as they are read.

@@ -21,6 +21,7 @@ from aegis_replication._server.opening import ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
@@ -112,6 +113,7 @@ class LocalCluster:
       h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
     * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
+    * `store`: "disk" keeps the keys and values in RocksDB, as in `open`. It needs `directory`.
     * `seed`: draw the same election timeouts each time.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
@@ -135,6 +137,7 @@ class LocalCluster:
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
+        store: StoreKind = "auto",
         consistency_level: DefaultLevel | None = None,
         value_bytes: int | None = None,
         **raft: Unpack[RaftOptions],
@@ -146,6 +149,7 @@ class LocalCluster:
             shards=shards,
             timeout=timeout,
             seed=seed,
+            store=store,
             consistency_level=consistency_level,
             value_bytes=value_bytes,
             **raft,
@@ -237,6 +241,7 @@ def open(
     http: str = "",
     cluster: str | None = None,
     state_machine: MachineLike = None,
+    store: StoreKind = "auto",
     own_thread: bool = False,
     transport: TransportKind | None = None,
     tls: Tls | None = None,
@@ -295,6 +300,8 @@ def open(
     For every node:
 
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
+    * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
+      converts back. By default a directory keeps its store, and a new one uses memory.
     * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
       longer than an election timeout (150 ms) makes another node the leader.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
@@ -319,6 +326,7 @@ def open(
             http=http,
             cluster=cluster,
             state_machine=state_machine,
+            store=store,
             own_thread=own_thread,
             transport=transport,
             tls=tls,

@@ -49,7 +49,7 @@ def read_all(node: Lab) -> None:
 
 def test_a_snapshot_of_a_later_format_is_refused_whatever_formats_directories_have() -> None:
     lab = with_snapshot()
-    path, later = path_of(lab), snapshot_format.FORMAT_VERSION + 1
+    path, later = path_of(lab), snapshot_format.FORMAT_CHECKPOINT + 1
     lab.storage.close()
     whole = bytes(lab.files._files[path])
     head_bytes = HEAD.size + HEAD.unpack_from(whole)[-1]

@@ -32,12 +32,14 @@ from aegis_replication._core.replica.events import (
     Requested,
     SnapshotFailed,
     SnapshotSaved,
+    StoreChanged,
     Ticked,
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.snapshot_sending import Pace
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stamps import SteadyWallClock
+from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -122,6 +124,7 @@ class ReplicationEngine:
             DiskSpaceChanged: self._on_disk_space_changed,
             SnapshotSaved: self._on_snapshot_saved,
             SnapshotFailed: self._on_snapshot_failed,
+            StoreChanged: self._on_store_changed,
             ChunkRead: self._on_chunk_read,
             ChunkStored: self._on_chunk_stored,
         }
@@ -202,7 +205,13 @@ class ReplicationEngine:
         if dirty:
             self._dirty = {}
             for group, replica in dirty.items():
-                if replica.collect(effects):
+                try:
+                    if replica.collect(effects):
+                        self._dirty[group] = replica
+                except CorruptRecord:
+                    if replica.store is None or replica.store.damage is None:
+                        raise
+                    replica.on_store_changed(effects)
                     self._dirty[group] = replica
                 if replica is not self.home:
                     self._others_due_ms = min(self._others_due_ms, replica.deadline_ms)
@@ -430,7 +439,12 @@ class ReplicationEngine:
     def _on_snapshot_failed(self, event: SnapshotFailed) -> None:
         """Tell a replica that its snapshot could not be written."""
         if replica := self._replica(event.group):
-            replica.on_snapshot_failed(self._effects)
+            replica.on_snapshot_failed(self._effects, is_export=event.is_export)
+
+    def _on_store_changed(self, event: StoreChanged) -> None:
+        """Have all replicas look at their disk stores."""
+        for replica in self._all_replicas():
+            replica.on_store_changed(self._effects)
 
     def _on_chunk_read(self, event: ChunkRead) -> None:
         """Give a replica the part of its snapshot that it wants to send."""

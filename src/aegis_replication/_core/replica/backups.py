@@ -43,7 +43,7 @@ class Backups:
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Send the newest snapshot's id to the callers whose entry it includes. Returns whether others still wait."""
-        saved = self._snapshots.newest
+        saved = self._snapshots.for_backups
         if saved is not None and (served := [caller for wanted, caller in self.waiting if wanted <= saved.index]):
             reply_results(served, [(saved.term, saved.index)] * len(served), replies)
             self.waiting = [each for each in self.waiting if each[0] > saved.index]

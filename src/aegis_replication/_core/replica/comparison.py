@@ -20,6 +20,7 @@ from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.messages import COMPARES_STATES, ComparisonMessage, StateDigest, StateWanted
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import StatesAgree, StatesDiffer
 from aegis_replication.state_machine._user.member_programs import state_format
 from aegis_replication.state_machine.base import Machine, comparable_pieces
@@ -33,6 +34,10 @@ PATIENCE: Final = 6
 TURN_BYTES: Final = 128 * 1024
 TURN_PIECES: Final = 200
 """How much of a state is digested in one turn. Two bounds, as pieces may be large or small."""
+
+_UNPACED_TURNS: Final = 32
+_PAUSE_MS: Final = 15.0
+"""A paced digest pauses for this long after each further turn, as a state on disk may take minutes to read."""
 
 NAMED_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
@@ -49,16 +54,21 @@ class StateComparison:
         "_due_ms",
         "_every_ms",
         "_format",
+        "_is_paced",
         "_machine",
         "_pieces",
         "_raft",
         "_summed",
+        "_turns",
         "_wanted",
         "compared",
         "differing",
+        "resume_ms",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, every_ms: float) -> None:
+    def __init__(self, raft: Raft, machine: Machine, every_ms: float, *, is_paced: bool = False) -> None:
+        # How many turns the digest has taken, and when it continues; infinite unless it pauses.
+        self._is_paced, self._turns, self.resume_ms = is_paced, 0, inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
         self._format = state_format(machine)
         # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
@@ -84,7 +94,7 @@ class StateComparison:
 
     def has_work(self, applied: LogIndex) -> bool:
         """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
-        return self._pieces is not None or 0 < self._wanted <= applied
+        return self.resume_ms == inf and (self._pieces is not None or 0 < self._wanted <= applied)
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
         """Take a peer's message: the leader's request for a digest, or a digest for this leader."""
@@ -100,6 +110,11 @@ class StateComparison:
     def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
         """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
         self._wanted, self._asker, self._pieces = index, asker, None
+        self._turns, self.resume_ms = 0, inf
+
+    def abandon(self) -> None:
+        """Stop the digest in progress without an answer."""
+        self._set_wanted(0, self._asker)
 
     def advance(self, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool) -> None:
         """Do a bounded part of the work that the comparison needs now.
@@ -121,6 +136,8 @@ class StateComparison:
                 else:
                     self._began_ms, self._summed = now_ms, xxhash.xxh3_128()
                     self._pieces = comparable_pieces(self._machine)
+        except CorruptRecord:  # the disk store reports its own damage
+            self._answer(b"", now_ms, effects)
         except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
             self._answer(b"", now_ms, effects)
             self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
@@ -134,6 +151,11 @@ class StateComparison:
     def _digest_some(self, now_ms: float, effects: Effects) -> None:
         """Digest the next pieces of the copy, as many as one turn may; after the last one, answer with the digest."""
         assert self._pieces is not None, "no state is being digested"
+        if now_ms < self.resume_ms < inf:
+            return
+        self._turns += 1
+        if self._is_paced and self._turns > _UNPACED_TURNS:
+            self.resume_ms = now_ms + _PAUSE_MS
         is_over, size = True, 0
         for piece in islice(self._pieces, TURN_PIECES):
             is_over = False
@@ -159,7 +181,7 @@ class StateComparison:
     def _answer(self, digest: bytes, now_ms: float, effects: Effects) -> None:
         """Give the leader the digest that it asked for; b"" if this replica can't give one."""
         index, asker = self._wanted, self._asker
-        self._wanted, self._pieces = 0, None
+        self._wanted, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
             effects.messages.append((asker, self._raft.group, StateDigest(index, self._format, digest)))
         elif self._current is not None and self._current.index == index:

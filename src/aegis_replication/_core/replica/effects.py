@@ -1,7 +1,7 @@
 """Effects: the actions that the engine requests from its host, one batch at a time."""
 
 from collections.abc import Iterator
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -23,6 +23,8 @@ class SaveSnapshot(msgspec.Struct, frozen=True):
     meta: SnapshotMeta
     pieces: Iterator[bytes]  # pulled at the host's pace; each pull is a bounded amount of work
     is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
+    # With a PersistentStore: a checkpoint, published once the store is flushed, or a full snapshot only for sending.
+    kind: Literal["full", "checkpoint", "export"] = "full"
 
 
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):

@@ -80,12 +80,18 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
     group: GroupId
     meta: SnapshotMeta
     size_bytes: int
+    is_export: bool = False
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
     """The host could not write a snapshot, for instance as the disk is full."""
 
     group: GroupId
+    is_export: bool = False
+
+
+class StoreChanged(msgspec.Struct, frozen=True, gc=False):
+    """The node's disk store may take writes again, need a checkpoint, or be damaged."""
 
 
 class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
@@ -135,6 +141,7 @@ Event: TypeAlias = (
     | DiskSpaceChanged
     | SnapshotSaved
     | SnapshotFailed
+    | StoreChanged
     | SnapshotsDropped
     | ChunkRead
     | ChunkStored

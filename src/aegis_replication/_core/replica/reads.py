@@ -3,7 +3,8 @@
 from collections import deque
 from collections.abc import Sequence
 from math import inf
-from typing import Final, TypeAlias
+from types import GeneratorType
+from typing import Any, Final, TypeAlias
 
 from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus.output import Output
@@ -16,8 +17,8 @@ from aegis_replication._core.replica.watches import PARKED, REVIEWED_RESULTS, Wa
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
-from aegis_replication.errors import InvalidArgument, NotLeader, ProtocolError
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
+from aegis_replication.state_machine.base import Failure, Machine, Steps
 
 Query: TypeAlias = tuple[Caller, bytes]
 """The caller and its encoded query."""
@@ -33,6 +34,9 @@ _REPLY_BYTES: Final = 64
 
 _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
+
+_UNFINISHED_MAX: Final = 16
+"""How many long reads may be in progress. Each keeps a view of the disk store open."""
 
 
 class Reads:
@@ -55,6 +59,7 @@ class Reads:
         "is_waiting",
         "leased",
         "ready",
+        "unfinished",
     )
 
     def __init__(
@@ -83,6 +88,8 @@ class Reads:
         self.leased: deque[tuple[LogIndex, float, list[Query]]] = deque()
         # The number of reads in all these queues, and the total size of their queries.
         self._count = self._bytes = 0
+        # Long reads that continue on a fixed view of the state, each with the time until which its reply is good.
+        self.unfinished: deque[tuple[Query, float, Steps]] = deque()
         # Whether there are reads that Raft doesn't know yet.
         self.is_waiting = False
 
@@ -254,7 +261,11 @@ class Reads:
                 result = query(body)
             except InvalidArgument as error:
                 replies.append(reply_invalid(caller, error))
+            except CorruptRecord:
+                replies.append(reply_with(caller, wire.DROPPED, "this node's store is damaged: ask again"))
             else:
+                if type(result) is GeneratorType:
+                    result, left_bytes = self._continue_later((caller, body), until_ms, result), 0
                 if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
                     result = PARKED
                 elif type(result) in REVIEWED_RESULTS and self._watches is not None:
@@ -270,6 +281,24 @@ class Reads:
         for position in reversed(waiting):
             del queries[position]
         return served, left_bytes
+
+    def _continue_later(self, query: Query, until_ms: float, steps: Steps) -> Any:
+        """Keep a long read and return PARKED, or return a Failure if too many are in progress."""
+        if len(self.unfinished) >= _UNFINISHED_MAX:
+            return Failure(wire.OVERLOADED, f"{_UNFINISHED_MAX} long reads are in progress: send again later")
+        self.unfinished.append((query, until_ms, steps))
+        return PARKED
+
+    def advance_unfinished(self, effects: Effects) -> None:
+        """Take one step of the oldest long read, and reply after its last one."""
+        query, until_ms, steps = self.unfinished[0]
+        try:
+            next(steps)
+        except StopIteration as end:
+            self.unfinished.popleft()
+            replies: list[Reply] = []
+            reply_results((query[0],), (end.value,), replies)
+            effects.leased.append(LeasedReplies(self._raft.group, until_ms, [query], replies))
 
     # --- reads that this replica can't answer ---
 
@@ -288,7 +317,8 @@ class Reads:
         self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
         self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
         parked = [] if self._watches is None else self._watches.drop_all()
-        return [caller for queries in lists for caller in self._forget(queries)] + parked
+        unfinished, self.unfinished = [query[0] for query, _, _ in self.unfinished], deque()
+        return unfinished + [caller for queries in lists for caller in self._forget(queries)] + parked
 
     def give_up(self) -> list[Caller]:
         """After a loss of leadership, remove the reads that need the leader, and return their callers."""

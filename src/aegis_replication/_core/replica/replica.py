@@ -16,6 +16,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.administration import Administration
 from aegis_replication._core.replica.backups import Backups
+from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.comparison import StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
@@ -78,6 +79,7 @@ class Replica:
         "sending",
         "snapshot_flow",
         "snapshots",
+        "store",
         "ticker",
         "waits",
         "wall_ms",
@@ -98,6 +100,8 @@ class Replica:
     ) -> None:
         self.node, self.group = node, group
         self.machine = spec.machine
+        # The machine's store if that is on disk, else None.
+        self.store = install_store(self.machine, group, spec.open_store)
         damage: CorruptRecord | None = None
         try:
             start = restore_machine(self.machine, group, spec.recovered, spec.snapshot_pieces, spec.snapshot_bytes)
@@ -150,8 +154,14 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits, self.waits, self.watches)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
-        self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms)
-        self.snapshots = Snapshots(group, self.raft, spec.recovered)
+        self.comparison = StateComparison(
+            self.raft, self.machine, spec.limits.compare_every_ms, is_paced=self.store is not None
+        )
+        self.snapshots = (
+            Snapshots(group, self.raft, spec.recovered)
+            if self.store is None
+            else Checkpoints(group, self.raft, spec.recovered, self.store)
+        )
         self._found_bytes = spec.snapshot_bytes  # of the snapshot that this replica started from
         self.sending = SnapshotSending(group, pace, spec.limits.chunk_bytes)
         self.commands = Commands(
@@ -205,6 +215,8 @@ class Replica:
         """The size of the newest snapshot plus the log after it, or the bytes received of an incoming snapshot."""
         log, newest = self.raft.log, self.snapshots.newest
         log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
+        if self.store is not None:
+            return self.snapshot_flow.received_bytes or self.store.size_bytes + log_bytes
         return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
 
     @property
@@ -213,6 +225,8 @@ class Replica:
         due_ms = self.raft.deadline_ms
         if self._coordination_due_ms < due_ms:
             due_ms = self._coordination_due_ms
+        if self.store is not None:
+            due_ms = min(due_ms, self.comparison.resume_ms)
         return min(due_ms, self.sending.due_ms) if self.sending.transfers else due_ms
 
     # --- events ---
@@ -226,6 +240,9 @@ class Replica:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
         caller = (event.connection, event.number)
         if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
+            effects.replies.append(self.not_leader(caller))
+            return
+        if self.store is not None and self.snapshot_flow.is_state_lost:
             effects.replies.append(self.not_leader(caller))
             return
         restoring = self.snapshot_flow.restoring
@@ -343,10 +360,21 @@ class Replica:
         """Use this node's own snapshot, which is on disk now."""
         self.snapshot_flow.on_saved(event, effects)
 
-    def on_snapshot_failed(self, effects: Effects) -> None:
+    def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
         """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""
-        self.snapshots.on_failed()
+        self.snapshots.on_failed(is_export=is_export)
         self.backups.on_snapshot_failed(effects.replies, self.full)
+
+    def on_store_changed(self, effects: Effects) -> None:
+        """If the disk store is damaged, discard the state and wait for a leader's. Raises if none can come."""
+        if self.store is None or (damage := self.store.damage) is None:
+            return
+        if self.raft.log.committed:
+            self.raft.wait_for_state()
+            self.snapshot_flow.lose_state(damage)
+            self.comparison.abandon()
+            self.close(effects)
+        self.store.discard()
 
     # --- one turn ---
 
@@ -436,11 +464,15 @@ class Replica:
 
     def _advance_machine(self, effects: Effects) -> None:
         """Load more of a snapshot's state, or else apply the next entries."""
+        if self.store is not None and self.store.is_stalled:
+            return
         if self.snapshot_flow.restoring is not None:
             self.snapshot_flow.restore(effects)
         elif self.commands.unapplied and not self.commands.halted:
             self.commands.apply(self.now_ms, effects)
             self.snapshot_flow.save_if_due(self.now_ms, effects)
+        elif self.store is not None and self.store.needs_checkpoint:
+            self.snapshot_flow.save(effects)
 
     def _poll_services(self, effects: Effects) -> None:
         """Poll the services that have pending requests, and start a snapshot if a backup needs one."""
@@ -448,7 +480,7 @@ class Replica:
             if kind in self._pending_kinds and not service.poll(self.now_ms, effects.replies):
                 self._pending_kinds.remove(kind)
         if self.backups.needs_snapshot(self.commands.applied):
-            self.snapshot_flow.save(effects)
+            self.snapshot_flow.save_sendable(effects)
 
     def _resume_waiters(self, waits: LockWaits, effects: Effects) -> None:
         """Try the requests again that need wait no longer for a lock."""
@@ -486,15 +518,18 @@ class Replica:
             what = f"node {self.node} lacks the newest entries: {self.full}. Ask another node"
             callers = reads.drop_beyond(self.raft.log.last_index)
             effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
+        if reads.unfinished:
+            reads.advance_unfinished(effects)
         if (reads.ready or reads.leased) and self.commands.unfinished_entry is None:
             reads.serve(self.commands.applied, effects)
 
     def _has_more(self) -> bool:
         """Whether there is work for another turn at once, although no event comes."""
         commands = self.commands
+        has_work = bool(commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
         return (
-            bool(commands.unapplied and not commands.halted)
-            or self.snapshot_flow.restoring is not None
+            (has_work and (self.store is None or not self.store.is_stalled))
+            or bool(self.reads.unfinished)
             or self.comparison.has_work(commands.applied)
             or (commands.unfinished_entry is None and (self.reads.is_waiting or self.reads.can_serve(commands.applied)))
             or (bool(self.intake.commands) and commands.may_propose())

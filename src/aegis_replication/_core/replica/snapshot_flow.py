@@ -5,6 +5,7 @@ from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
+from aegis_replication._core.replica.checkpoints import Checkpoints
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
@@ -25,6 +26,7 @@ class SnapshotFlow:
         "_stall_timeout_ms",
         "_raft",
         "_restore_pieces",
+        "is_state_lost",
         "least_index",
         "received_bytes",
         "restoring",
@@ -50,6 +52,8 @@ class SnapshotFlow:
         self._restore_pieces = restore_pieces
         # The snapshot that is taking the machine's place, step by step; None while there is none.
         self.restoring = restoring
+        # Whether the machine's state is unusable: from damage until a leader's snapshot is loaded completely.
+        self.is_state_lost = raft.repair.lacks_state
         # No snapshot is taken of an earlier state than that after this entry.
         self.least_index = 0
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
@@ -73,7 +77,7 @@ class SnapshotFlow:
         is_reached = not commands.unapplied or (
             commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)
         )
-        is_idle = is_reached and not self.snapshots.is_saving and self.restoring is None
+        is_idle = is_reached and self.snapshots.can_save and self.restoring is None
         if (
             is_idle
             and commands.applied >= self.least_index
@@ -81,6 +85,11 @@ class SnapshotFlow:
             and not commands.halted
         ):
             self.snapshots.save(self._machine, commands.applied, effects)
+
+    def save_sendable(self, effects: Effects) -> None:
+        """Take a snapshot for a follower or a backup, under the conditions of `save`."""
+        if self.snapshots.request_sendable():
+            self.save(effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:
         """Take a snapshot once enough commands or bytes were applied since the last one.
@@ -105,13 +114,13 @@ class SnapshotFlow:
 
     def on_output(self, output: Output, now_ms: float, effects: Effects) -> None:
         """Begin the transfers that followers need, note which chunks they took, and store a leader's chunks."""
-        newest = self.snapshots.newest
+        newest = self.snapshots.for_followers
         # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
         least = dict(output.state_requests) if self._raft.is_leader else {}
         for target in dict.fromkeys((*output.snapshot_targets, *least)):
             if newest is None or newest.index < least.get(target, 0):
                 if self._commands.applied >= least.get(target, 0):
-                    self.save(effects)
+                    self.save_sendable(effects)
             elif target in output.snapshot_targets or self.sending.targets().get(target) != newest:
                 self.sending.start(target, newest, now_ms)
         for source, reply in output.chunk_replies:
@@ -133,12 +142,12 @@ class SnapshotFlow:
 
     def on_chunk_read(self, event: ChunkRead, now_ms: float, effects: Effects) -> None:
         """Send a chunk to its follower. If the snapshot's file is gone, send the next snapshot, or take one."""
-        if event.is_damaged or (not event.data and event.meta == self.snapshots.newest):
+        if event.is_damaged or (not event.data and event.meta == self.snapshots.for_followers):
             self.snapshots.on_damaged(event.meta)
-            self.save(effects)
+            self.save_sendable(effects)
         if not self._raft.is_leader:
             return
-        newest = self.snapshots.newest
+        newest = self.snapshots.for_followers
         if self.sending.on_read(event, now_ms):
             message = InstallSnapshot(self._raft.term, event.meta, event.offset, event.total_bytes, event.data)
             effects.messages.append((event.target, self._raft.group, message))
@@ -173,9 +182,10 @@ class SnapshotFlow:
             if not restoring.advance(self._restore_pieces):
                 return
         except CorruptRecord as damage:
-            if not restoring.is_start:
+            if not (restoring.is_start or isinstance(self.snapshots, Checkpoints)):
                 raise
-            self._lose_state(damage)
+            self.lose_state(damage)
+            return
         except IncompatibleVersion as error:
             if restoring.is_start:
                 raise
@@ -184,13 +194,16 @@ class SnapshotFlow:
             return
         else:
             self._commands.resume_after(restoring.index)
+            self.is_state_lost = False
             self._raft.go_on()
         self.restoring = None
         if restoring.installed is not None:
             effects.news.append(restoring.installed)
 
-    def _lose_state(self, damage: CorruptRecord) -> None:
-        """Wait for a leader's snapshot, as the one that this node started from is damaged. Raises if none can come."""
+    def lose_state(self, damage: CorruptRecord) -> None:
+        """Wait for a leader's snapshot, as the state on this disk is damaged. Raises `damage` if none can come."""
+        self.restoring = self._commands.unfinished_entry = None
+        self.is_state_lost = True
         self._commands.unapplied.clear()
         self.snapshots.newest = None
         self._raft.on_state_damaged(damage.what)

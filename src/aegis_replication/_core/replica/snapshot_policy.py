@@ -26,12 +26,13 @@ def is_due(config: RaftConfig, *, commands: int, size_bytes: int, snapshot_bytes
     return size_bytes >= min(2 * snapshot_bytes, 4 * config.snapshot_log_bytes)
 
 
-def first_to_keep(raft: Raft, index: LogIndex) -> LogIndex:
+def first_to_keep(raft: Raft, index: LogIndex, exported: LogIndex = 0) -> LogIndex:
     """Return the first entry that is kept in the log after a snapshot at `index`.
 
     Some entries before `index` are kept for followers that are a little late; their number and bytes are bounded. A
     leader also keeps what a follower still needs that is further behind and answers. Else that follower would need this
     snapshot next, and when it had loaded this one, the next one again.
+    A follower that is behind the log continues after the snapshot at `exported`, if there is one.
     """
     log, config = raft.log, raft.config
     first, size = index + 1, 0
@@ -41,8 +42,8 @@ def first_to_keep(raft: Raft, index: LogIndex) -> LogIndex:
             break
         first -= 1
     if log.held_bytes <= HELD_LOG_FACTOR * config.snapshot_log_bytes:
-        wanted = [match + 1 for match in _heard_matches(raft).values() if match + 1 >= log.first]
-        first = min([first, *wanted])
+        matches = [match if match + 1 >= log.first else exported for match in _heard_matches(raft).values()]
+        first = min([first, *(match + 1 for match in matches if match + 1 >= log.first)])
     return first
 
 

@@ -33,6 +33,25 @@ class Snapshots:
         """Whether the host is writing a snapshot."""
         return self.saving is not None
 
+    @property
+    def can_save(self) -> bool:
+        """Whether `save` may be called."""
+        return self.saving is None
+
+    @property
+    def for_backups(self) -> SnapshotMeta | None:
+        """The newest snapshot that holds the whole state."""
+        return self.newest
+
+    @property
+    def for_followers(self) -> SnapshotMeta | None:
+        """The snapshot to send to a follower that is behind the log."""
+        return self.newest
+
+    def request_sendable(self) -> bool:
+        """Note that a follower or a backup needs a newer snapshot. Returns whether `save` should be called."""
+        return True
+
     def on_applied(self, entry: Entry) -> None:
         """Count an applied entry: the next snapshot will hold its effect."""
         self.applied_bytes += len(entry.frame)
@@ -54,13 +73,18 @@ class Snapshots:
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Have the host write the state as it is now, after entry `applied`."""
-        planned = self.planned if self.is_planned_at(applied) else None
-        self.saving, self.planned = planned or self._raft.snapshot_meta(), None
-        assert self.saving.index == applied, f"a snapshot at {self.saving.id} of a state at {applied}"
+        self.saving = self._take_meta(applied)
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
             machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
         effects.snapshot_requests.append(SaveSnapshot(self._group, self.saving, machine.freeze()))
+
+    def _take_meta(self, applied: LogIndex) -> SnapshotMeta:
+        """Return the meta of a snapshot after entry `applied`, and end the plan for one."""
+        planned = self.planned if self.is_planned_at(applied) else None
+        meta, self.planned = planned or self._raft.snapshot_meta(), None
+        assert meta.index == applied, f"a snapshot at {meta.id} of a state at {applied}"
+        return meta
 
     def on_saved(self, event: SnapshotSaved) -> bool:
         """Use the snapshot that the host has written, and forget the log before it except for a tail for followers.
@@ -79,7 +103,7 @@ class Snapshots:
         if self.newest == meta:
             self.newest = None
 
-    def on_failed(self) -> None:
+    def on_failed(self, *, is_export: bool = False) -> None:
         """Forget a snapshot that the host could not write. The next is due when as much has been applied again."""
         self.saving = None
         self.applied_commands = self.applied_bytes = 0
@@ -101,4 +125,8 @@ class Snapshots:
     def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Take `meta` for the newest snapshot, and let Raft forget the log before it."""
         self.newest, self.size_bytes, self.planned = meta, size_bytes, None
-        self._raft.on_snapshot_saved(meta, first_to_keep(self._raft, meta.index))
+        self._raft.on_snapshot_saved(meta, self._first_to_keep(meta.index))
+
+    def _first_to_keep(self, index: LogIndex) -> LogIndex:
+        """Return the first entry to keep after a snapshot at `index`."""
+        return first_to_keep(self._raft, index)

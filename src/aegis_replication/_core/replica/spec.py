@@ -1,13 +1,15 @@
 """The initial state and resource limits of a replica."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import RecoveredGroup
+from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Machine
 
 
@@ -38,3 +40,4 @@ class GroupSpec(msgspec.Struct):
     snapshot_bytes: int = 0  # size of that snapshot, to say how much of it is loaded
     limits: ReplicaLimits = ReplicaLimits()
     introduction: PeerInfo = PeerInfo()  # what this node says of itself
+    open_store: Callable[[GroupId], PersistentStore] | None = None  # None: the machine keeps its rows in memory

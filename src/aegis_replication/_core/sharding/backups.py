@@ -17,7 +17,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import shard_state_of
-from aegis_replication.errors import InvalidArgument, Unavailable
+from aegis_replication.errors import CorruptRecord, InvalidArgument, Unavailable
 from aegis_replication.log import Kind
 from aegis_replication.shard.backups import (
     KEPT_MS,
@@ -138,7 +138,7 @@ class ShardBackups:
                     raise Unavailable("the backup has expired")
                 if backup.caller is not None:
                     self._answer_if_done(backup, backup.caller, replies)
-            except Unavailable as error:
+            except (Unavailable, CorruptRecord) as error:
                 self._drop(number, str(error), replies)
         times = [min(each.paused_until_ms, each.kept_until_ms) for each in self.running.values()]
         self.due_ms = min(times, default=inf)
@@ -211,7 +211,11 @@ class FrozenGroup:
         """Return the next chunk. Raises Unavailable unless it is the one at `offset`."""
         if self.part is None or offset != self._offset:
             raise Unavailable(f"byte {offset} of group {self.replica.group} isn't the next one")
-        chunk = next(self._chunks, Chunk(b"", None))
+        try:
+            chunk = next(self._chunks, Chunk(b"", None))
+        except CorruptRecord as error:
+            self.part = None  # a later read must not mistake the lost pieces for the end
+            raise Unavailable(error.what) from None
         self._offset += len(chunk.data)
         return chunk
 

@@ -206,7 +206,8 @@ class ShardedEngine(ReplicationEngine):
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
-                if isinstance(parent := self.replicas.get(placement.parent), ShardReplica):
+                parent = self.replicas.get(placement.parent)
+                if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
                     replica.inherit(parent.state.split_off, effects)
                 self._reconcile(replica)
                 is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)

@@ -156,6 +156,8 @@ class ShardReplica(Replica):
         """Change the state, and look for a split before any request is served."""
         super()._advance_machine(effects)
         self._note_split(effects)
+        if self._released_at and self.store is not None:
+            self._released_at, self.store.needs_checkpoint = 0, True
         if self._released_at and not self.snapshots.is_saving and not self.commands.unapplied:
             self._drop_released(effects)
 
@@ -195,9 +197,13 @@ class ShardReplica(Replica):
         """Have keys that the parent split off saved as the first snapshot, if they are this empty replica's."""
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
+            store, pieces = self.store, split_off.first_snapshot()
+            saved = pieces if store is None else store.checkpoint(lambda: store.resolve(pieces))
+            assert saved is not None, "the store of an empty replica has nothing to write"
             self._inherited = split_off
             meta = self.snapshots.saving = first_snapshot(self._placement, split_off)
-            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, split_off.first_snapshot(), is_urgent=True))
+            kind: Final = "full" if store is None else "checkpoint"
+            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, saved, is_urgent=True, kind=kind))
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message on. No snapshot is taken from a leader while the first one is being written."""
@@ -216,10 +222,10 @@ class ShardReplica(Replica):
         stored = ChunkStored(self.group, source, meta.id, size_bytes, True, meta, pieces, size_bytes)
         self.snapshot_flow.on_chunk_stored(stored, effects)
 
-    def on_snapshot_failed(self, effects: Effects) -> None:
+    def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
         """Note that the host could not write a snapshot. The first one is tried again in the next period."""
         self._inherited = None
-        super().on_snapshot_failed(effects)
+        super().on_snapshot_failed(effects, is_export=is_export)
 
 
 def _send_again(caller: Caller) -> Reply:

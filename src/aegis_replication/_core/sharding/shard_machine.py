@@ -16,6 +16,7 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import DeleteRange
@@ -95,14 +96,14 @@ class SplitOff(msgspec.Struct, frozen=True):
 
     at: bytes  # the new shard's first token
     generation: int  # of both shards after the split
-    pieces: tuple[bytes, ...]  # a snapshot of a key-value machine
+    pieces: tuple[bytes, ...]  # a snapshot of a key-value machine; on disk, a checkpoint
     # For the new shard's first configuration, which must be the same on every node.
     entry_format: int = FORMAT_LOWEST
     needs_lift: bool = False
 
     def freeze(self) -> list[bytes]:
         """Return the pieces with which the parent's snapshot begins."""
-        count = 1 + len(self.pieces)
+        count = 1 + sum(map(_pieces_in, self.pieces))
         if self.entry_format < FORMAT_COORDINATION:
             return [_head(self.generation, count), self.at, *self.pieces]
         inheritance = _encode((self.at, self.entry_format, self.needs_lift))
@@ -153,7 +154,11 @@ class ShardState(Participant):
         if self.intents.prepared:
             return False
         revision, count = self._revision, len(self)
-        pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
+        if isinstance(self.store, PersistentStore):
+            moved = yield from self.store.split_off(command.at, _PIECE_BYTES, is_hashed=command.strategy == "hash")
+            pieces = [moved.encode()] if moved.keys else []
+        else:
+            pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
         self._revision = revision
         tracked = yield from self._take_tracked(command)
         self.generation += 1
@@ -211,7 +216,8 @@ class ShardState(Participant):
         """Return a consistent copy of the state. After a split, the generation and what is split off come first."""
         if self.generation == 1:
             return super().freeze()
-        return chain(self.split_off.freeze() if self.split_off else [_head(self.generation, 0)], super().freeze())
+        first = self.split_off.freeze() if self.split_off else [_head(self.generation, 0)]
+        return chain(self.store.resolve(first) if isinstance(self.store, PersistentStore) else first, super().freeze())
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
@@ -220,8 +226,9 @@ class ShardState(Participant):
         kind, format_version, generation, count = _HEAD.decode(first)
         if kind != self.kind or format_version not in (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE):
             stream, generation, count = chain([first], stream), 1, 0
-        kept = []
-        for _, piece in zip(range(count), stream):
+        kept: list[bytes] = []
+        while count > 0 and (piece := next(stream, None)) is not None:
+            count -= _pieces_in(piece)
             kept.append(bytes(piece))
             yield
         split_off = _read_split_off(format_version, generation, kept) if kept else None
@@ -235,6 +242,12 @@ def shard_state_of(machine: Machine) -> ShardState:
     while not isinstance(inner, ShardState):
         inner = inner.inner
     return inner
+
+
+def _pieces_in(piece: bytes) -> int:
+    """Return how many pieces of a full snapshot `piece` stands for."""
+    reference = reference_in(piece)
+    return 1 if reference is None else reference.pieces
 
 
 def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -> SplitOff:

@@ -4,6 +4,7 @@ A client gets one chunk per request. The file is retained until the client is do
 """
 
 import asyncio
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -14,7 +15,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DiskFailed, ProtocolError
 from aegis_replication.log import EntryId
-from aegis_replication.storage.base import SnapshotHold, Storage
+from aegis_replication.storage.base import SnapshotHold, SnapshotStore, Storage
 
 CHUNK_BYTES: Final = 256 * 1024
 HOLDS_MAX: Final = 4  # snapshots kept for backups: each takes disk space even when a newer one has replaced it
@@ -35,8 +36,13 @@ class _Held:
 class BackupWork:
     """Answers requests for a snapshot's bytes. The client sets the pace: it gets one chunk for each request."""
 
-    def __init__(self, storage: Storage, loop: asyncio.AbstractEventLoop) -> None:
-        self._storage, self._loop = storage, loop
+    def __init__(
+        self,
+        storage: Storage,
+        loop: asyncio.AbstractEventLoop,
+        sendable: Callable[[GroupId], SnapshotStore] | None = None,
+    ) -> None:
+        self._sendable, self._loop = sendable or (lambda group: storage.snapshots), loop
         self._origin = (storage.identity.cluster, storage.identity.node)  # told with each chunk
         self._held: dict[tuple[GroupId, EntryId], _Held] = {}  # in the order of their last use
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
@@ -61,7 +67,7 @@ class BackupWork:
         """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
         held = self._held.pop((group, snapshot), None)
         if held is None:
-            file = self._storage.snapshots.hold(group, snapshot)
+            file = self._sendable(group).hold(group, snapshot)
             if file is None:
                 return None
             held = _Held(file, 0.0)

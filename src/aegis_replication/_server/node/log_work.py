@@ -61,7 +61,7 @@ class LogWork:
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
         self._is_marked = False
-        self._schedule_maintenance()
+        self.schedule_maintenance()
         try:
             return self._backlog.write(writes)
         finally:
@@ -113,7 +113,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_in_background()
-        self._schedule_maintenance()  # segments may have waited for this flush
+        self.schedule_maintenance()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 
@@ -142,12 +142,12 @@ class LogWork:
         if self._flushing is None and now_seconds() >= self.mark_due:
             self._is_marked = True
             if not self._backlog.mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
-                self._schedule_maintenance()
+                self.schedule_maintenance()
                 self._report_free_space()
             elif not self._flusher.is_inline:
                 self._flush_in_background()  # a slow disk must not block the event loop for a mark either
 
-    def _schedule_maintenance(self) -> None:
+    def schedule_maintenance(self) -> None:
         """Have `_maintain` run in the next iteration of the event loop, unless it is scheduled already."""
         if not self._is_maintenance_scheduled:
             self._is_maintenance_scheduled = True

@@ -25,6 +25,7 @@ from aegis_replication._core.replica.events import (
     Received,
     Requested,
     SnapshotsDropped,
+    StoreChanged,
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
@@ -45,10 +46,11 @@ from aegis_replication._server.node.startup import (
     differing_peers,
     load_objects,
     make_engine,
+    open_store,
 )
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
-from aegis_replication.errors import DiskFailed, IncompatibleVersion, ProtocolError
+from aegis_replication.errors import CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
 from aegis_replication.log import LogWrite
 from aegis_replication.state_machine.base import Machine
@@ -60,10 +62,11 @@ log = logging.getLogger("aegis.node")
 _LONG_TURN_MS: Final = 2.0
 _CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
+_PROGRESS_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
 _WARNING_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
-EXPECTED_FAILURES: Final = (DiskFailed, IncompatibleVersion, MemoryError)
+EXPECTED_FAILURES: Final = (CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
 """Fatal errors that are not bugs. They are logged without a traceback."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -146,10 +149,11 @@ class Node:
         self._snapshot_work = SnapshotWork(
             self.id, self.storage, self._loop, answer=self._on_snapshot_answer, news=self.news
         )
-        self._backup_work = BackupWork(self.storage, self._loop)
+        self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable)
         self._phase = Phase.READING
         with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
             recovered = await self._loop.run_in_executor(reader, self.storage.recover)
+            state = await self._loop.run_in_executor(reader, open_store, self.options, self.storage, self._machines)
         for note in self.storage.notes:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
@@ -174,6 +178,8 @@ class Node:
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self._phase = Phase.RUNNING
+        if state is not None:
+            self._snapshot_work.use_store(state, self._on_store_changed, self._fail)
         try:
             self._host.set_peers(
                 self.engine.peer_addresses
@@ -196,7 +202,10 @@ class Node:
             log.info("node=%s: loading its state; it votes meanwhile, and serves clients afterwards", self.id)
             self._loaded = self._loop.create_future()
             try:
-                await self._loaded
+                while not (await asyncio.wait([self._loaded], timeout=_PROGRESS_SECONDS))[0]:
+                    for replica in [each for each in self.engine.replicas.values() if each.loading][:1]:
+                        log.info("node=%s group=%d: %s", self.id, replica.group, replica.loading)
+                self._loaded.result()
             finally:
                 self._loaded = None
 
@@ -378,6 +387,11 @@ class Node:
             self.news.on_freed(event.group)
             self._readiness.forget(event.group)
         self._queue_event(event)
+
+    def _on_store_changed(self) -> None:
+        """Wake the replicas, and have the log report whether the store's disk is full."""
+        self._log_work.schedule_maintenance()
+        self._queue_event(StoreChanged())
 
     def _queue_event(self, event: Event) -> None:
         """Handle `event` in the next turn."""

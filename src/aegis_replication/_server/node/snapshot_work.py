@@ -23,9 +23,11 @@ from aegis_replication._core.replica.events import (
     SnapshotsDropped,
 )
 from aegis_replication._server.node.notifications import Notifications
+from aegis_replication._server.node.store_work import StoreWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.log import EntryId
-from aegis_replication.storage.base import SnapshotWriter, Storage
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage.base import SnapshotStore, SnapshotWriter, Storage
 
 log = logging.getLogger("aegis.node")
 
@@ -50,7 +52,7 @@ class SnapshotWork:
         news: Notifications,
     ) -> None:
         self._node, self._storage, self._loop, self._answer, self._notifications = node, storage, loop, answer, news
-        self._tasks: dict[asyncio.Task[None], GroupId] = {}
+        self._tasks: dict[asyncio.Task[None], GroupId | None] = {}
         # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
         self._saving = asyncio.Lock()
         # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
@@ -59,12 +61,18 @@ class SnapshotWork:
         self._last_complaint = ""  # why chunks can't be stored, as last logged
         self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
+        self._store_work: StoreWork | None = None
+
+    def use_store(self, state: DiskState, wake: Callable[[], None], on_failed: Callable[[Exception], None]) -> None:
+        """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
+        work = self._store_work = StoreWork(self._node, state, self._in_thread, wake)
+        self._start(None, work.run(on_failed))
 
     def begin(self, request: SnapshotRequest) -> None:
         """Begin to execute a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)
 
-    def _start(self, group: GroupId, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, group: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
         task = self._loop.create_task(work)
         self._tasks[task] = group
@@ -83,7 +91,8 @@ class SnapshotWork:
 
     def _begin_to_save(self, request: SaveSnapshot) -> None:
         """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
-        save = self._save if request.is_urgent or request.group == CATALOG_GROUP else self._save_in_turn
+        is_prompt = request.is_urgent or request.group == CATALOG_GROUP or request.kind == "checkpoint"
+        save = self._save if is_prompt else self._save_in_turn
         self._start(request.group, save(request))
 
     async def _save_in_turn(self, request: SaveSnapshot) -> None:
@@ -95,8 +104,12 @@ class SnapshotWork:
         """Write the pieces of the machine's state between turns, and flush them a few at a time."""
         writer: SnapshotWriter | None = None
         unflushed, began_at = 0, now_seconds()
+        store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
         try:
-            writer = self._storage.snapshots.create(request.group, request.meta)
+            if store_work is None:
+                writer = self._storage.snapshots.create(request.group, request.meta)
+            else:
+                writer = await store_work.create(request)
             for piece in request.pieces:
                 writer.write(piece)
                 unflushed += len(piece)
@@ -107,6 +120,8 @@ class SnapshotWork:
                     await self._in_thread(writer.flush)
             size_bytes = await self._in_thread(writer.publish)
             await self._in_thread(self._storage.snapshots.remove, writer.enter())
+            if store_work is not None:
+                store_work.on_saved(request)
         except asyncio.CancelledError:
             if writer is not None:
                 writer.abort()
@@ -118,19 +133,27 @@ class SnapshotWork:
             self._notifications.snapshot_failures += 1
             if writer is not None:
                 writer.abort()
-            self._answer(SnapshotFailed(request.group))
+            self._answer(SnapshotFailed(request.group, is_export))
         else:
             self._notifications.snapshot_durations.observe(now_seconds() - began_at)
-            self._notifications.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
-            self._answer(SnapshotSaved(request.group, request.meta, size_bytes))
+            if request.kind != "checkpoint":  # under load, there is one every few seconds
+                self._notifications.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
+            self._answer(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
 
     # --- chunks for followers ---
+
+    def sendable(self, group: GroupId) -> SnapshotStore:
+        """Return where the snapshots of `group` are that followers and backups can be sent."""
+        if self._store_work is None:
+            return self._storage.snapshots
+        self._store_work.keep_export(group)
+        return self._store_work.state.sendable(group)
 
     def _read_chunk(self, request: ReadChunk) -> None:
         """Read a chunk of this node's snapshot for a follower, and answer at once."""
         group, meta, offset = request.group, request.meta, request.offset
         try:
-            data, total = self._storage.snapshots.read(group, meta.id, offset, request.size_bytes)
+            data, total = self.sendable(group).read(group, meta.id, offset, request.size_bytes)
         except CorruptRecord as error:
             log.error("group=%d node=%s: %s: another snapshot is taken instead", group, self._node, error.what)
             self._answer(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
@@ -226,6 +249,8 @@ class SnapshotWork:
             except DiskFailed as error:
                 log.error("group=%d node=%s: %s. Look at the disk; it is tried again", group, self._node, error)
                 await asyncio.sleep(_DROP_PAUSE_SECONDS)
+        if self._store_work is not None:
+            self._store_work.state.drop(group)
         self._answer(SnapshotsDropped(group))
 
     _by_type: ClassVar[dict[type, Callable[["SnapshotWork", Any], None]]] = {

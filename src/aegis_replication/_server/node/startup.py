@@ -15,6 +15,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.replica.checkpoints import store_owner
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
@@ -26,7 +27,10 @@ from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.storage.base import Identity, Storage
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._state.opening import require_engine
+from aegis_replication.storage.base import Identity, Storage, StoreKind
+from aegis_replication.storage.directory import DirectoryStorage
 
 
 class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +48,26 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
+    store: StoreKind = "auto"
+
+
+def check_store(store: str, machines: Iterable[Machine], *, has_directory: bool) -> None:
+    """Raise ConfigError unless a node with these machines can use `store`."""
+    if store not in ("auto", "memory", "disk"):
+        raise ConfigError(f"store = {store!r}: give 'memory' or 'disk'")
+    if store != "disk":
+        return
+    if not has_directory:
+        raise ConfigError("store = 'disk' needs a data directory: give a path, or leave store out")
+    if any(store_owner(machine) is None for machine in machines):
+        raise ConfigError("store = 'disk' holds keys and values, not the state of another machine: leave store out")
+    require_engine()
+
+
+def open_store(options: NodeOptions, storage: Storage, machines: Mapping[GroupId, Machine]) -> DiskState | None:
+    """Return the disk store of a recovered storage, or None for the memory store. Converts the directory if needed."""
+    check_store(options.store, machines.values(), has_directory=isinstance(storage, DirectoryStorage))
+    return storage.open_store(options.store) if isinstance(storage, DirectoryStorage) else None
 
 
 def make_engine(
@@ -126,6 +150,7 @@ def _stored_spec(
         if file is not None:
             snapshot_bytes = file.size
             file.close()
+    state = storage.state if isinstance(storage, DirectoryStorage) else None
     return GroupSpec(
         options.config,
         machine,
@@ -135,6 +160,7 @@ def _stored_spec(
         snapshot_pieces=pieces,
         snapshot_bytes=snapshot_bytes,
         introduction=options.introduction,
+        open_store=None if state is None else state.open_store,
     )
 
 

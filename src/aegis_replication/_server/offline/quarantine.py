@@ -10,6 +10,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import StorageError
+from aegis_replication.storage._state.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import (
     IDENTITY_NAME,
@@ -51,7 +52,7 @@ def quarantine(
         lock = take_lock(files, root)
         try:
             whose = _owner_of(files, root)
-            parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME) if name in names]
+            parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME) if name in names]
             aside = f"{root}/{_begun(files, root, names) or QUARANTINE_NAME + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
             left = [f"{part}/{name}" for part in parts for name in sorted(files.list(f"{root}/{part}"))]

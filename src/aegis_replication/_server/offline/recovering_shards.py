@@ -7,6 +7,7 @@ it. As without shards (`_server.offline.recovering`), they get new incarnations,
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from random import Random
 from typing import TypeAlias
 
@@ -20,6 +21,7 @@ from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
 from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.log import HardState, LogWrite, SnapshotMeta
+from aegis_replication.storage._state.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection
@@ -75,7 +77,9 @@ def recover_shards(
         confirm(plan)
     with ExitStack() as stack:
         opened = [stack.enter_context(closing(DirectoryStorage.open(path))) for path in directories]
-        survivors = Survivors([Directory(at.path, at.identity, at.recover(), at.snapshots.pieces) for at in opened])
+        survivors = Survivors(
+            [Directory(at.path, at.identity, at.recover(), partial(full_pieces, at.snapshots)) for at in opened]
+        )
         last = survivors.holders(CATALOG_GROUP)[0].last(CATALOG_GROUP)
         note = Intervention("recovered", ", ".join(plan.nodes), now_ms, *last, _detail(plan))
         _rewrite({each.identity.node: each for each in opened}, survivors, note, random)

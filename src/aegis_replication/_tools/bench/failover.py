@@ -22,6 +22,7 @@ from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
 
 How: TypeAlias = Literal["kill", "stop", "blackhole"]
@@ -51,6 +52,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     loop: str = "auto"
     tls: bool = False
     transport: TransportKind = "tcp"
+    store: StoreKind = "auto"
 
 
 async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
@@ -68,6 +70,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             environment=_SETTINGS,
             tls=bench.tls,
             transport=bench.transport,
+            store=bench.store,
         )
         stack.callback(cluster.kill_all)
         proxy: LinkProxy | None = None

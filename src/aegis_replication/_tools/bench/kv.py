@@ -20,6 +20,7 @@ from aegis_replication._tools.bench.leaders import find_leaders
 from aegis_replication._tools.bench.load import LoadPlan, LoadResult
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import AegisError, ConfigError
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -43,6 +44,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
     lease: bool = False  # let the leader answer reads by lease
     api: bool = False  # load through the client library instead of the bare protocol
     transport: TransportKind = "tcp"
+    store: StoreKind = "auto"
     tls: bool = False  # whether the nodes that are started require TLS
     login: Login | None = None  # of an admin, for `endpoints`
     client_tls: Tls | None = None  # for `endpoints`
@@ -75,6 +77,7 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
             sharding=sharding,
             tls=bench.tls,
             transport=bench.transport,
+            store=bench.store,
             options=("--loop", bench.loop),
         ) as cluster,
     ):
@@ -237,6 +240,7 @@ def _metrics(
         "flush_p50_ms": after["disk"]["flush_p50_ms"],
         "flush_p99_ms": after["disk"]["flush_p99_ms"],
         "flush_mode": after["disk"]["flush_mode"],
+        "store": after["disk"].get("store", "memory"),
         "filesystem": after["disk"]["filesystem"],
         "loop": after["loop"],
         "turns": after["turns"] - before["turns"],

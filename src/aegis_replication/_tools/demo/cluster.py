@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import Strategy
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, check_kind
 
 FIRST_PORT = 7480
@@ -33,6 +34,7 @@ def demo_cluster(
     http: bool = False,
     tls: bool = False,
     transport: TransportKind = "tcp",
+    store: StoreKind = "auto",
     port: int | None = None,
 ) -> LocalProcesses:
     """Return the processes of a demo without starting them. An existing demo directory keeps its ports.
@@ -62,6 +64,7 @@ def demo_cluster(
         sharding=sharding,
         tls=tls,
         transport=transport,
+        store=store,
         http_ports=[port + _HTTP for port in ports[::2]] if http else (),
         options=("--loop", loop, "--cluster", "demo"),
     )

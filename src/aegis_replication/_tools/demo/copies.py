@@ -12,7 +12,7 @@ from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, HardState, Kind, RecoveredGroup
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.storage.base import Storage
+from aegis_replication.storage._state.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage
 
 
@@ -53,7 +53,9 @@ def compare_groups(
         }
 
 
-def _compare(stores: Mapping[NodeId, Storage], logs: Mapping[NodeId, RecoveredGroup], group: GroupId) -> Copies:
+def _compare(
+    stores: Mapping[NodeId, DirectoryStorage], logs: Mapping[NodeId, RecoveredGroup], group: GroupId
+) -> Copies:
     """Return the digests of one group's copies, at the last entry that a majority has."""
     index, holders = _majority(logs)
     reached = {node: index if node in holders else _agreed(log, index, logs, holders) for node, log in logs.items()}
@@ -100,7 +102,7 @@ def _term_at(log: RecoveredGroup, index: LogIndex) -> Term:
     return log.base.term if index == log.base.index else log.entries[index - log.base.index - 1].term
 
 
-def _digest(store: Storage, log: RecoveredGroup, group: GroupId, index: LogIndex) -> str:
+def _digest(store: DirectoryStorage, log: RecoveredGroup, group: GroupId, index: LogIndex) -> str:
     machine = SessionMachine(KeyValueMachine()) if group == DATA_GROUP else shard_machine()
     applied = 0
     if log.snapshot is not None:
@@ -109,7 +111,7 @@ def _digest(store: Storage, log: RecoveredGroup, group: GroupId, index: LogIndex
                 f"{store.identity.node}'s snapshot is at {log.snapshot.index}, past the last entry of a majority"
                 f" ({index}): the other directories are older than it"
             )
-        machine.restore(store.snapshots.pieces(group, log.snapshot.id))
+        machine.restore(full_pieces(store.snapshots, group, log.snapshot.id))
         applied = log.snapshot.index
     for entry in log.entries:
         if applied < entry.index <= index and entry.kind == Kind.COMMANDS:

@@ -20,9 +20,11 @@ from aegis_replication._client.rpc.blocking import Connection as Connection
 from aegis_replication._client.rpc.blocking import ask_overview as ask_overview
 from aegis_replication._client.rpc.blocking import ask_status as ask_status
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._server.node.startup import check_store
 from aegis_replication._server.observability.rows import home_of
 from aegis_replication.errors import AegisError, InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import (
     TransportKind,
     check_kind,
@@ -200,6 +202,7 @@ class LocalProcesses:
         sharding: Sharding | None = None,
         tls: bool = False,
         transport: TransportKind = "tcp",
+        store: StoreKind = "auto",
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
@@ -214,6 +217,9 @@ class LocalProcesses:
         self.transport = transport
         if transport != "tcp":
             options = [*options, "--transport", transport]
+        check_store(store, (), has_directory=True)
+        if store != "auto":
+            options = [*options, "--store", store]
         self.tls = Tls(self._certificate("client", "admin")) if tls else None
         self.nodes = {
             name: NodeProcess(

@@ -28,6 +28,7 @@ from aegis_replication._tools.verify.plan import KINDS, NODES_MIN, Fault, draw_f
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication._tools.verify.stalls import explain
 from aegis_replication.errors import InvalidArgument, Unavailable
+from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
 
 ELECTION_TIMEOUT_MS: Final = (150, 300)
@@ -55,6 +56,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
     loop: str = "auto"
     transport: TransportKind = "tcp"
+    store: StoreKind = "auto"
     workload: str = "register"  # or "bank", or "crdt"
     shards: int | None = None
 
@@ -195,6 +197,7 @@ class _Run:
             sharding=local_sharding(plan.shards, plan.nodes),
             options=("--cluster", CLUSTER, "--loop", plan.loop),
             transport=plan.transport,
+            store=plan.store,
             environment=_SETTINGS,
             launcher=(sys.executable, "-m", "aegis_replication._tools.verify.faulty_node"),
         )

@@ -4,6 +4,7 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants.backpressure import PRESSURE
 from aegis_replication.simulation.mutants.comparison import COMPARISON
 from aegis_replication.simulation.mutants.consensus import CONSENSUS
+from aegis_replication.simulation.mutants.disk_store import DISK_STORE
 from aegis_replication.simulation.mutants.machine import MACHINE
 from aegis_replication.simulation.mutants.members import MEMBERS
 from aegis_replication.simulation.mutants.mutant import Mutant
@@ -29,6 +30,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *STORAGE,
     *PRESSURE,
     *OWN_STATE,
+    *DISK_STORE,
     *OFFLINE,
     *TRANSFERS,
     *COMPARISON,

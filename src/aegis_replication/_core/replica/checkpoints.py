@@ -1,0 +1,124 @@
+"""Snapshots of a replica whose rows are in a PersistentStore.
+
+Checkpoints, which hold no rows, let the log be truncated. A full snapshot is exported only when a follower or a backup
+needs one. Checkpoints continue meanwhile.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot
+from aegis_replication._core.replica.events import SnapshotSaved
+from aegis_replication._core.replica.snapshot_policy import first_to_keep
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication.log import RecoveredGroup, SnapshotMeta
+from aegis_replication.state_machine._persistent import PersistentStore
+from aegis_replication.state_machine.base import DurableMachine, Machine
+from aegis_replication.state_machine.key_value import key_value_of
+
+_CHECKPOINTS_PER_SNAPSHOT: Final = 4
+"""Checkpoints are cheap, so this many are taken per `snapshot_log_bytes`. That shortens the replay after a crash."""
+
+
+def store_owner(machine: Machine) -> Any:
+    """Return the machine within `machine` that keeps its rows in an OrderedStore; None if there is none."""
+    return None if isinstance(machine, DurableMachine) else key_value_of(machine)
+
+
+def install_store(
+    machine: Machine, group: GroupId, open_store: Callable[[GroupId], PersistentStore] | None
+) -> PersistentStore | None:
+    """Give an empty machine a store from `open_store`, and return that. Returns None if it stays in memory."""
+    if open_store is None or (owner := store_owner(machine)) is None:
+        return None
+    store = owner.store = open_store(group)
+    owner.make_tables = store.tracked_tables
+    return store
+
+
+class Checkpoints(Snapshots):
+    """The checkpoints and the exported snapshot of one group on this node."""
+
+    __slots__ = ("_exported", "_exporting", "_is_export_wanted", "_store")
+
+    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, store: PersistentStore) -> None:
+        super().__init__(group, raft, recovered)
+        self._store = store
+        self._is_export_wanted = False
+        self._exporting: SnapshotMeta | None = None
+        self._exported: SnapshotMeta | None = None
+
+    @property
+    def for_backups(self) -> SnapshotMeta | None:
+        """The last exported snapshot."""
+        return self._exported
+
+    @property
+    def for_followers(self) -> SnapshotMeta | None:
+        """The last exported snapshot, if the log still holds all later entries."""
+        exported = self._exported
+        return exported if exported is not None and exported.index >= self._raft.log.base.index else None
+
+    def request_sendable(self) -> bool:
+        """Make the next `save` an export, unless one is in progress. Returns whether `save` should be called."""
+        self._is_export_wanted = self._exporting is None
+        return self._is_export_wanted
+
+    @property
+    def can_save(self) -> bool:
+        """Whether `save` may be called. An export doesn't wait for a checkpoint."""
+        return self._is_export_wanted or self.saving is None
+
+    def is_due(self, *, is_sending: bool) -> bool:
+        """Whether an export was requested, or a checkpoint should be taken."""
+        if self._is_export_wanted or self.saving is not None:
+            return self._is_export_wanted
+        config, store = self._raft.config, self._store
+        is_worthwhile = self.applied_bytes >= config.snapshot_log_bytes // _CHECKPOINTS_PER_SNAPSHOT or (
+            self.applied_commands >= config.snapshot_threshold and self.applied_bytes >= 2 * store.size_bytes
+        )
+        least_bytes = min(self.size_bytes, config.snapshot_log_bytes)  # sessions and history can make it large
+        return store.needs_checkpoint or (is_worthwhile and self.applied_bytes >= least_bytes)
+
+    def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
+        """Have the host write the requested export, or else a checkpoint, of the state after entry `applied`."""
+        meta = self._take_meta(applied)
+        if self._is_export_wanted:
+            effects.snapshot_requests.append(SaveSnapshot(self._group, meta, machine.freeze(), kind="export"))
+            self._exporting, self._is_export_wanted = meta, False
+        elif (pieces := self._store.checkpoint(machine.freeze)) is not None:
+            effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, kind="checkpoint"))
+            self.saving = meta
+            self.applied_commands = self.applied_bytes = 0
+
+    def on_saved(self, event: SnapshotSaved) -> bool:
+        """Use what the host has written. Returns whether it is a checkpoint that has shortened the log."""
+        if event.is_export:
+            self._exporting, self._exported = None, event.meta
+            return False
+        self.size_bytes = event.size_bytes  # also if it has replaced a full snapshot of the same entry
+        return super().on_saved(event)
+
+    def on_damaged(self, meta: SnapshotMeta) -> None:
+        """Forget the exported snapshot `meta`, whose file is damaged or has expired."""
+        if self._exported == meta:
+            self._exported = None
+
+    def on_failed(self, *, is_export: bool = False) -> None:
+        """Forget a checkpoint or an export that the host could not write."""
+        if is_export:
+            self._exporting = None
+        else:
+            super().on_failed()
+
+    def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
+        """Note a leader's snapshot that the state doesn't need, and have a checkpoint replace its file."""
+        super().on_stored(meta, size_bytes)
+        self._store.needs_checkpoint = True
+
+    def _first_to_keep(self, index: LogIndex) -> LogIndex:
+        """Return the first entry to keep after a checkpoint. A follower that gets the export needs all later ones."""
+        export = self._exporting or self._exported
+        return first_to_keep(self._raft, index, export.index if export else 0)

@@ -1,0 +1,98 @@
+"""The background work of a node's disk store: flushes for checkpoints, maintenance, and the expiry of exports."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.replica.effects import SaveSnapshot
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage.base import SnapshotWriter
+
+log = logging.getLogger("aegis.node")
+
+_IDLE_SECONDS: Final = 0.05  # between two rounds of maintenance
+_BUSY_SECONDS: Final = 0.01  # the same while there is more to do, which so takes about a third of the time
+_FLUSH_SECONDS: Final = 1.0  # between two flushes, so that the checkpoints of many shards share one
+_EXPORT_SECONDS: Final = 60.0  # without a reader, until an exported snapshot is deleted
+
+
+class StoreWork:
+    """Drives a DiskState. `in_thread` runs blocking calls, and `wake` makes the replicas look at their stores."""
+
+    def __init__(
+        self, node: NodeId, state: DiskState, in_thread: Callable[..., Awaitable[object]], wake: Callable[[], None]
+    ) -> None:
+        self.state = state
+        self._node, self._in_thread, self._wake = node, in_thread, wake
+        self._flushing = asyncio.Lock()
+        # How many flushes have begun, the number of the last one that succeeded, and when the last one began.
+        self._begun = self._succeeded = 0
+        self._begun_at = -inf
+        self._export_expires_at: dict[GroupId, float] = {}
+
+    async def create(self, request: SaveSnapshot) -> SnapshotWriter:
+        """Return the writer for an export, or for a checkpoint once its rows are durable. Raises StorageError."""
+        if request.kind == "export":
+            return self.state.exports.create(request.group, request.meta)
+        await self._flush(is_urgent=request.is_urgent)
+        return self.state.snapshots.create(request.group, request.meta, is_checkpoint=True)
+
+    def on_saved(self, request: SaveSnapshot) -> None:
+        """Note that the file of an export or a checkpoint is durable."""
+        if request.kind == "export":
+            self.keep_export(request.group)
+        else:
+            self.state.space.on_checkpoint_durable(request.group)
+
+    async def _flush(self, *, is_urgent: bool) -> None:
+        """Return when all that the engine was given before this call is durable. Raises StorageError."""
+        needed = self._begun + 1
+        if not is_urgent:
+            await asyncio.sleep(max(self._begun_at + _FLUSH_SECONDS - now_seconds(), 0.0))
+        async with self._flushing:
+            if self._succeeded < needed:
+                self._begun, self._begun_at = self._begun + 1, now_seconds()
+                await self._in_thread(self.state.flush)
+                self._succeeded = self._begun
+
+    def keep_export(self, group: GroupId) -> None:
+        """Postpone the deletion of a group's exported snapshot."""
+        if self.state.exports.newest(group) is not None:
+            self._export_expires_at[group] = now_seconds() + _EXPORT_SECONDS
+
+    async def run(self, on_failed: Callable[[Exception], None]) -> None:
+        """Maintain the state until cancelled, or until an error that is passed to `on_failed`."""
+        state = self.state
+        try:
+            while True:
+                if state.needs_attention:
+                    self._wake()
+                has_more = state.maintain() if state.engine.damage is None else await self._replace_engine()
+                await self._delete_expired_export()
+                await asyncio.sleep(_BUSY_SECONDS if has_more else _IDLE_SECONDS)
+        except Exception as error:
+            on_failed(error)
+
+    async def _delete_expired_export(self) -> None:
+        """Delete one exported snapshot that nobody has read lately. A backup in progress keeps its file open."""
+        group = next((group for group, at in self._export_expires_at.items() if at <= now_seconds()), None)
+        if group is not None:
+            del self._export_expires_at[group]
+            await self._in_thread(self.state.exports.remove, self.state.exports.retire(group))
+
+    async def _replace_engine(self) -> bool:
+        """Replace the damaged engine if all replicas have discarded their rows. Returns whether it did."""
+        engine = self.state.engine
+        what = engine.damage and engine.damage.what
+        async with self._flushing:
+            self.state.maintain()
+        if engine.damage is None:
+            log.error(
+                "node=%s: %s. Moved it to %s.damaged; fetching the state from peers", self._node, what, engine.path
+            )
+            self._wake()
+        return engine.damage is None

@@ -1,0 +1,104 @@
+"""Scenarios in which most nodes use the disk store. The others stay in memory, so the two stores are compared."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from aegis_replication.errors import CorruptRecord, InvariantBroken
+from aegis_replication.simulation.driver import Options, Run
+from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.store_engine import SimulatedEngine
+
+COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged")
+
+_GAP_MS: Final = 60.0
+_RECOVERY_MS: Final = 20_000.0
+
+
+class DiskStoreRun(Run):
+    """A run of another scenario, with conversions and faults of the disk store on top of its own."""
+
+    def __init__(self, make_run: Callable[[int, Options], Any], seed: int, options: Options) -> None:
+        self._run = make_run(seed, options)
+        self.cluster, self.counted = self._run.cluster, (*self._run.counted, *COUNTED)
+        self._random = self.cluster.clock.random("disk store")
+        self._is_healed = False
+
+    def start(self) -> None:
+        """Restart most nodes with the disk store, then start the other scenario."""
+        for host in self.cluster.hosts.values():
+            if self._random.random() < 0.75:
+                host.disk.store = SimulatedEngine()
+                self._restart(host)
+        self._run.start()
+
+    def _restart(self, host: Host) -> None:
+        self.cluster.crash(host.node, losing="nothing")
+        self.cluster.start(host.node)
+
+    def inject_faults(self) -> None:
+        """Inject the faults of both scenarios."""
+        self._strike()
+        self._run.inject_faults()
+
+    def _strike(self) -> None:
+        """Inject one fault, and schedule the next one."""
+        if self._is_healed:
+            return
+        cluster, random = self.cluster, self._random
+        cluster.clock.after(random.expovariate(1 / _GAP_MS), self._strike)
+        host, chance = cluster.hosts[random.choice(cluster.nodes)], random.random()
+        engine = host.disk.store
+        if engine is None:
+            if chance < 0.05:  # takes effect at the next start
+                host.disk.store = SimulatedEngine()
+                cluster.faults["store_converted"] += 1
+        elif chance < 0.1:
+            engine.is_overloaded = True
+            cluster.clock.after(random.uniform(10.0, 200.0), setattr, engine, "is_overloaded", False)
+            cluster.faults["store_overloaded"] += 1
+        elif chance < 0.15:
+            self._damage(host, engine)
+        else:
+            engine.flush_after = random.randint(1, 4)
+
+    def _damage(self, host: Host, engine: SimulatedEngine) -> None:
+        """Make one durable key unreadable, if the plan has bit rot and other nodes can repair the state."""
+        keys = engine.flushed_keys()
+        if keys and "rot" in self._run.plan.kinds and host.is_up and self._run.nemesis.rot.claim_state(host):
+            engine.rotten_key, engine.needs_repair = self._random.choice(keys), True
+            self.cluster.faults["store_damaged"] += 1
+            self.cluster.clock.after(2 * _GAP_MS, self._watch_repair, host, engine)
+
+    def _watch_repair(self, host: Host, engine: SimulatedEngine) -> None:
+        """Let a compaction meet the damage if no read has, and note when all states are repaired."""
+        if engine.rotten_key is not None:
+            with suppress(CorruptRecord):
+                engine.verify(engine.rotten_key)
+        elif host.is_up and not any(
+            each.raft.repair.lacks_state or each.loading for each in host.engine.replicas.values()
+        ):
+            engine.needs_repair = False
+            return
+        self.cluster.clock.after(_GAP_MS, self._watch_repair, host, engine)
+
+    def heal(self) -> None:
+        """Heal the cluster, and then convert each node to the memory store, which reads back all that is durable."""
+        self._is_healed = True
+        self._run.heal()
+        for host in self.cluster.hosts.values():
+            if host.is_up and host.disk.store is not None:
+                host.disk.put_back()
+                host.disk.store.is_retiring = True
+                self._restart(host)
+                if not host.is_up:
+                    raise InvariantBroken("starts after every crash", f"{host.node} can't convert: {host.damage}")
+        self.cluster.recover(within_ms=_RECOVERY_MS)
+
+    def check(self) -> None:
+        """Check what the other scenario checks."""
+        self._run.check()
+
+    def report_fields(self) -> dict[str, Any]:
+        """Return the fields of the other scenario."""
+        return dict(self._run.report_fields())

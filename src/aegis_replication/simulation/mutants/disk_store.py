@@ -1,0 +1,75 @@
+"""Mutants of the disk store: checkpoints, undo records, installed snapshots, and the tables that splits share."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
+from aegis_replication.state_machine._persistent import Layers, Reference
+from aegis_replication.state_machine.store import Row
+from aegis_replication.storage._state import tables
+from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._state.table_space import TableSpace
+
+
+def _write_header_later(write: Any, space: TableSpace, table: int, writes: Iterable[Write], **changes: int) -> Any:
+    space.is_refusing = space.is_refusing or not space.engine.write(writes)
+    return write(space, table, (), **changes)
+
+
+def _restore_in_place(store: DiskStore, pieces: Iterable[list[Row]]) -> Iterator[None]:
+    store._install(0, Layers(), 0, 0)
+    for rows in pieces:
+        for row in rows:
+            yield
+            store.put(row[0], row[1:])
+
+
+def _release_at_once(begun: Any, space: TableSpace, group: GroupId, references: list[Reference]) -> None:
+    begun(space, group, references)
+    space.on_checkpoint_durable(group)
+
+
+def _never_freeze(write: Any, space: TableSpace, table: int, writes: Iterable[Write], **changes: int) -> Any:
+    return write(space, table, writes, **changes | {"is_frozen": False})
+
+
+def _mutant(name: str, leaves_out: str, patch: Patch, scenario: str = "disk-store") -> Mutant:
+    return Mutant(name, leaves_out, (patch,), scenario=scenario)
+
+
+DISK_STORE = (
+    _mutant(
+        "log_truncated_before_store_flush",
+        "the log is truncated at the applied position, although the store hasn't flushed that far",
+        instead(DiskState, "flush", lambda state: None),
+    ),
+    _mutant(
+        "store_position_outside_batch",
+        "a table's position is written after its rows, in a batch of its own",
+        around(TableSpace, "write", _write_header_later),
+    ),
+    _mutant(
+        "store_not_rolled_back",
+        "a restart replays the log onto rows that are ahead of the checkpoint",
+        instead(tables, "undo_records", lambda engine, headers, reference: iter(())),
+    ),
+    _mutant(
+        "undo_dropped_early",
+        "undo records are deleted before the checkpoint that supersedes them is durable",
+        around(TableSpace, "on_checkpoint_begun", _release_at_once),
+    ),
+    _mutant(
+        "half_installed_snapshot_served",
+        "the rows of a snapshot become visible while it is being installed",
+        instead(DiskStore, "restore", _restore_in_place),
+    ),
+    _mutant(
+        "parent_overwrites_child",
+        "a shard that restarts from before its split rolls back the table that the new shard reads",
+        around(TableSpace, "write", _never_freeze),
+        "disk-store-shards",
+    ),
+)

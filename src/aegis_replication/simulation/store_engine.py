@@ -1,0 +1,82 @@
+"""The simulated engine of a disk store, which loses everything after its last flush when its process ends."""
+
+from collections.abc import Iterable, Iterator
+
+from aegis_replication.errors import CorruptRecord, DiskFailed
+from aegis_replication.storage._state.engine import Write
+
+
+class SimulatedEngine:
+    """An Engine in a dict. It belongs to a disk, and each process calls `reopen` first."""
+
+    path = "store"
+    full = ""
+    size_bytes = 0
+
+    def __init__(self) -> None:
+        self._flushed: dict[bytes, bytes] = {}
+        self._items: dict[bytes, bytes] = {}
+        self.damage: CorruptRecord | None = None
+        # Faults: all writes are refused; a background flush follows so many more batches; a key can't be read.
+        self.is_overloaded = False
+        self.flush_after = 0
+        self.rotten_key: bytes | None = None
+        self.needs_repair = False  # set with `rotten_key`, until all replicas have their states again
+        self.is_retiring = False  # whether the next process converts to the memory store
+
+    def reopen(self) -> bool:
+        """Return to the last flush, and return whether that lost anything."""
+        has_lost = self._items != self._flushed
+        self._items, self.damage = dict(self._flushed), None
+        return has_lost
+
+    def copy(self) -> "SimulatedEngine":
+        """Return an engine with the same durable contents."""
+        twin = SimulatedEngine()
+        twin._flushed = dict(self._flushed)
+        return twin
+
+    def flushed_keys(self) -> list[bytes]:
+        """Return the durable keys in order."""
+        return sorted(self._flushed)
+
+    def get(self, key: bytes) -> bytes | None:
+        self.verify(key)
+        return self._items.get(key)
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        rows = sorted([row for row in self._items.items() if start <= row[0] < end], reverse=reverse)
+        return ((self.verify(key), value) for key, value in rows)
+
+    def verify(self, key: bytes) -> bytes:
+        """Return `key`. Raises CorruptRecord if it is the rotten one."""
+        if key == self.rotten_key:
+            self.damage = self.damage or CorruptRecord(self.path, 0, "a right checksum", "a wrong one")
+            raise self.damage
+        return key
+
+    def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
+        if self.is_overloaded or self.damage is not None:
+            return False
+        for key, value in batch:
+            if value is None:
+                self._items.pop(key, None)
+            else:
+                self._items[key] = value
+        for start, end in cleared:
+            self._items = {key: value for key, value in self._items.items() if not start <= key < end}
+        self.flush_after -= 1
+        if not self.flush_after:
+            self._flushed = dict(self._items)
+        return True
+
+    def flush(self) -> None:
+        if self.damage is not None:
+            raise DiskFailed(self.damage.what)
+        self._flushed = dict(self._items)
+
+    def reset(self) -> None:
+        self._flushed, self._items, self.damage, self.rotten_key = {}, {}, None, None
+
+    def close(self) -> None:
+        pass

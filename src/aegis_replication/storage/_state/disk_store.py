@@ -1,0 +1,359 @@
+"""The ordered store of one group, on the tables of the node's engine.
+
+Writes are buffered, and reach the engine in batches that need not end with an entry. Each batch includes an undo
+record, so `attach` can return to the last checkpoint from whatever a crash has left.
+
+A split freezes the store's table. Both halves then read it as a layer below a new table of their own, until
+`absorb_layers` has copied their rows out of it.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from heapq import merge
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication.errors import CorruptRecord, ProtocolError
+from aegis_replication.state_machine._persistent import (
+    EXPIRY_FIELD,
+    LEASE_FIELD,
+    Layers,
+    PersistentStore,
+    Reference,
+    reference_in,
+)
+from aegis_replication.state_machine._tracking.tables import Tables
+from aegis_replication.state_machine.base import STEP_KEYS, Steps, finish
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored
+from aegis_replication.storage._state import indexes, tables
+from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._state.tables import ABSENT, Encoded, decode_item, encode, row_bytes
+
+BATCH_BYTES: Final = 256 * 1024
+"""The size of a batch, and of a step of long work. Either blocks the event loop for a few milliseconds."""
+
+_ROW_COST_BYTES: Final = 128
+"""What each row adds to the size of a batch besides its data, so that small rows don't make long batches."""
+
+
+class DiskStore(PersistentStore):
+    """An OrderedStore on disk. It is empty until `attach` or `restore` is called."""
+
+    def __init__(self, space: TableSpace, group: GroupId, batch_bytes: int = BATCH_BYTES) -> None:
+        self._space, self._engine, self._group, self._batch_bytes = space, space.engine, group, batch_bytes
+        self._references: list[Reference] | None = None  # collected during `checkpoint`
+        self._discarded_for: CorruptRecord | None = None
+        self._is_waiting = False  # whether a step can't continue before the engine takes a write
+        self._indexes = {field: indexes.DiskIndex(field, self._find, self._index_entries) for field in indexes.FIELDS}
+        self._install(0, Layers(), 0, 0)
+
+    def _install(self, table: int, layers: Layers, keys: int, size_bytes: int) -> None:
+        """Replace the contents, and drop buffered writes."""
+        self._table, self._prefix, self._layers = table, tables.row_prefix(table), layers
+        self._keys, self.size_bytes = keys, size_bytes
+        # The encoded items of the next batch, and those that they replace.
+        self._buffer: dict[bytes, bytes] = {}
+        self._replaced: dict[bytes, bytes] = {}
+        self._buffer_bytes = 0
+        self._is_splitting = self.needs_checkpoint = False
+        self._absorbed_to = b""  # lower keys have been copied out of the layers
+        # A range that `delete_first` has emptied. Scans skip it, as the engine would step over each deleted key.
+        self._gap_start = self._gap_end = b""
+        for index in self._indexes.values():
+            index.reset()
+
+    # --- reading ---
+
+    def __len__(self) -> int:
+        return self._keys
+
+    def get(self, key: bytes, /) -> Stored | None:
+        """Return the item of `key`, or None."""
+        encoded = self._find(key)
+        return decode_item(encoded) if encoded else None
+
+    def _find(self, key: bytes) -> bytes:
+        """Return the encoded item of `key`, or ABSENT."""
+        if key in self._buffer:
+            return self._buffer[key]
+        found = self._engine.get(self._prefix + key)
+        if found is None and self._layers.tables and tables.owns(self._layers, key):
+            for layer in self._layers.tables:
+                if (found := self._engine.get(tables.row_prefix(layer) + key)) is not None:
+                    break
+        return found or ABSENT
+
+    def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
+        """Iterate over the keys of a range."""
+        return map(itemgetter(0), self._scan(start, end, reverse))
+
+    def items(
+        self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Stored]]:
+        """Iterate over the keys and items of a range."""
+        return ((key, decode_item(encoded)) for key, encoded in self._scan(start, end, reverse))
+
+    def _scan(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[Encoded]:
+        """Iterate over the encoded rows that a range has at the time of this call."""
+        self.write_buffer()
+        if self._gap_start <= start < self._gap_end:
+            start = self._gap_end
+        return tables.scan(self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse)
+
+    def _batch_of(self, rows: Iterator[Encoded]) -> list[Encoded]:
+        """Take as many rows as one batch holds."""
+        taken, size = [], 0
+        for row in rows:
+            taken.append(row)
+            size += len(row[0]) + len(row[1]) + _ROW_COST_BYTES
+            if size >= self._batch_bytes:
+                break
+        return taken
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of keys in a range. Unless the range holds all keys, this reads them."""
+        count: int = finish(self.count_in_steps(start, end))
+        return count
+
+    def count_in_steps(self, start: bytes, end: bytes | None) -> Steps:
+        """Return the number of keys that a range had at the first step."""
+        if not any(self._scan(b"", start)) and (end is None or not any(self._scan(end))):
+            return self._keys
+        rows = self._scan(start, end)
+        count = len(self._batch_of(rows))
+        while batch := self._batch_of(rows):
+            count += len(batch)
+            yield STEP_KEYS
+        return count
+
+    def tracked_tables(self) -> Tables:
+        """Return an empty history, and the indexes of this store."""
+        return Tables(by_lease=self._indexes[LEASE_FIELD], by_expiry=self._indexes[EXPIRY_FIELD])
+
+    def _index_entries(self, start: bytes) -> Iterator[bytes]:
+        """Iterate over one index from the entry `start` on, including entries that are out of date."""
+        self.write_buffer()
+        buffered = [entry for row in self._buffer.items() for entry in indexes.entries_of(*row)]
+        sources = [indexes.scan_entries(self._engine, table, start) for table in (self._table, *self._layers.tables)]
+        sources.append(iter(sorted(entry for entry in buffered if entry >= start and entry[0] == start[0])))
+        return map(itemgetter(0), groupby(merge(*sources)))
+
+    # --- writing ---
+
+    def put(self, key: bytes, item: Stored) -> Stored | None:
+        """Set the item of `key`. Return the previous item, or None."""
+        found, encoded = self._find(key), encode(item)
+        if len(item) > LEASE_FIELD:
+            for entry in indexes.entries_of(key, encoded):
+                index = self._indexes[entry[0]]
+                index.lowest = min(index.lowest, entry)
+        self._keys += 1
+        self.size_bytes += len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
+        if self._gap_start <= key < self._gap_end:
+            self._gap_end = key
+        self._change(key, found, encoded)
+        return self._uncount(key, found) if found else None
+
+    def delete(self, key: bytes) -> Stored | None:
+        """Remove `key`. Return its item, or None if the key was absent."""
+        if not (found := self._find(key)):
+            return None
+        self._change(key, found, ABSENT)
+        return self._uncount(key, found)
+
+    def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
+        """Remove and return at most `limit` keys and items from the start of a range, and at most one batch."""
+        rows = self._batch_of(islice(self._scan(start, end), limit))
+        for key, found in rows:
+            self._change(key, found, ABSENT)
+        if rows:
+            self._gap_start, self._gap_end = start, rows[-1][0] + b"\0"
+        return [(key, self._uncount(key, found)) for key, found in rows]
+
+    def _uncount(self, key: bytes, encoded: bytes) -> Stored:
+        """Subtract a replaced row from the totals, and return its item."""
+        item: Stored = decode_item(encoded)
+        self._keys -= 1
+        self.size_bytes -= row_bytes(key, item)
+        return item
+
+    def _change(self, key: bytes, before: bytes, after: bytes) -> None:
+        """Buffer a write, and pass a full buffer to the engine."""
+        if key not in self._buffer:
+            self._replaced[key] = before
+        self._buffer[key] = after
+        self._buffer_bytes += len(key) + len(before) + len(after) + _ROW_COST_BYTES
+        if self._buffer_bytes >= self._batch_bytes:
+            self.write_buffer()
+
+    def write_buffer(self) -> bool:
+        """Write the buffer and its undo record as one batch. Returns False, keeping both, if the engine refuses."""
+        if not self._buffer:
+            return True
+        if self._space.is_refusing:
+            return False
+        table = self._own_table()
+        batch = self._space.header(table).batches
+        writes = _writes(table, self._layers, self._buffer.items(), self._replaced.items())
+        writes.append((tables.undo_key(table, batch), encode(self._replaced)))
+        if not self._space.write(table, writes, batches=batch + 1):
+            return False
+        self._buffer, self._replaced, self._buffer_bytes = {}, {}, 0
+        return True
+
+    def _own_table(self) -> int:
+        """Return the table that takes this store's writes, allocating it at the first call."""
+        if not self._table:
+            self._table = self._space.new_table(self._group)
+            self._prefix = tables.row_prefix(self._table)
+        return self._table
+
+    def _insist(self, write: Callable[..., bool], *arguments: object, **keywords: int) -> Iterator[None]:
+        """Call `write` in each step until it succeeds."""
+        while not write(*arguments, **keywords):
+            self._is_waiting = True
+            yield
+        self._is_waiting = False
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether applying must pause. On a full disk it continues in the buffer, since the log stops growing."""
+        is_buffer_full = self._buffer_bytes >= self._batch_bytes and not self._engine.full
+        return self._space.is_refusing and (self._is_waiting or is_buffer_full)
+
+    # --- snapshots and checkpoints ---
+
+    def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
+        """Return the rows from `start` on as of this call, in pieces."""
+        return tables.in_pieces(self._scan(start), piece_bytes)
+
+    def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
+        """Replace all items atomically by filling a new table. Raises ProtocolError unless the keys ascend."""
+        table, keys, size_bytes, last = self._space.new_table(self._group), 0, 0, None
+        for rows in pieces:
+            for row in rows:
+                if last is not None and row[0] <= last:
+                    raise ProtocolError(f"not a key-value snapshot: key {row[0]!r:.80} occurs twice or out of order")
+                last = row[0]
+            keys, size_bytes = keys + len(rows), size_bytes + _size_of(rows)
+            writes = _writes(table, Layers(), [(row[0], encode(row[1:])) for row in rows])
+            yield from self._insist(self._space.write, table, writes)
+            yield
+        self._install(table, Layers(), keys, size_bytes)
+        self.needs_checkpoint = True
+
+    def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:
+        """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now."""
+        if not self.write_buffer() or (self._table and not self._space.write(self._table, ())):
+            return None
+        self._references, self.needs_checkpoint = [], False
+        try:
+            pieces = freeze()
+            self._space.on_checkpoint_begun(self._group, self._references)
+        finally:
+            self._references = None
+        return pieces
+
+    def freeze(self, piece_bytes: int) -> Iterator[bytes]:
+        """Return the encoded pieces of `snapshot`, or a single reference if called during `checkpoint`."""
+        if self._references is None:
+            return map(encode, self.snapshot(piece_bytes))
+        batches = self._space.header(self._table).batches
+        reference = Reference(self._table, batches, self._layers, self._keys, self.size_bytes, piece_bytes)
+        return self.resolve([reference.encode()])
+
+    def resolve(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Return `pieces` with each reference replaced by its rows, or unchanged if called during `checkpoint`."""
+        listed = list(pieces)
+        if self._references is None:
+            return chain(*map(self._space.expand, listed))
+        self._references += filter(None, map(reference_in, listed))
+        return iter(listed)
+
+    def attach(self, reference: Reference) -> Iterator[None]:
+        """Return to the state of `reference` by undoing the later batches. A crash in between is harmless."""
+        space, table = self._space, reference.table
+        layers = replace(reference.layers, low=max(reference.layers.low, reference.at))
+        if space.header(table).is_frozen:  # a shard that was split off later may be reading it
+            table, layers = space.new_table(self._group), replace(layers, tables=reference.tables)
+        for batch, replaced in tables.undo_records(self._engine, space.headers, reference):
+            writes = _writes(table, layers, replaced.items(), self._indexed_rows(table, replaced))
+            if table == reference.table:
+                writes.append((tables.undo_key(table, batch), None))
+            yield from self._insist(space.write, table, writes, batches=batch if table == reference.table else 0)
+            yield
+        self._install(table, layers, reference.keys, reference.size_bytes)
+
+    def _indexed_rows(self, table: int, keys: Iterable[bytes]) -> list[Encoded]:
+        """Return the rows that `keys` have in a table, or none if its indexes are empty."""
+        if not any(any(indexes.scan_entries(self._engine, table, bytes([field]))) for field in indexes.FIELDS):
+            return []
+        return [(key, self._engine.get(tables.row_prefix(table) + key) or ABSENT) for key in keys]
+
+    # --- splits ---
+
+    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool) -> Steps:
+        """Freeze the table, count the rows from the token `at` on, and return a Reference to them."""
+        for _ in self._insist(self._freeze_table):
+            yield STEP_KEYS
+        layers = replace(self._layers, is_hashed=is_hashed)
+        scanned = layers if is_hashed else replace(layers, low=max(layers.low, at))
+        moved = Reference(0, 0, scanned, 0, 0, piece_bytes, at)
+        keys = size_bytes = pieces = 0
+        self._is_splitting = True
+        for rows in tables.referenced_rows(self._engine, self._space.headers, moved):
+            keys, size_bytes, pieces = keys + len(rows), size_bytes + _size_of(rows), pieces + bool(rows)
+            yield STEP_KEYS
+        kept = replace(layers, high=tables.lower_end(layers.high, at))
+        self._install(0, kept, self._keys - keys, self.size_bytes - size_bytes)
+        return replace(moved, keys=keys, size_bytes=size_bytes, pieces=pieces)
+
+    def _freeze_table(self) -> bool:
+        """Turn the store's table into its top layer. Returns False if the engine refuses the writes."""
+        if not self.write_buffer() or (self._table and not self._space.write(self._table, (), is_frozen=True)):
+            return False
+        if self._table:
+            layers = replace(self._layers, tables=(self._table, *self._layers.tables))
+            self._install(0, layers, self._keys, self.size_bytes)
+        return True
+
+    def absorb_layers(self) -> bool:
+        """Copy one batch of rows from the layers to the store's table. Returns False if nothing can be done now.
+
+        The copy changes no item, so it needs no undo record.
+        """
+        if not self._layers.tables or self._is_splitting or not self.write_buffer():
+            return False
+        rows = self._batch_of(self._scan(self._absorbed_to))
+        if not rows:
+            self._layers, self.needs_checkpoint = Layers(), True
+        elif self._space.write(self._own_table(), _writes(self._table, self._layers, rows)):
+            self._absorbed_to = rows[-1][0] + b"\0"
+        return True
+
+    # --- damage ---
+
+    @property
+    def damage(self) -> CorruptRecord | None:
+        """The engine's damage, unless this store has discarded its rows for it."""
+        return None if self._engine.damage is self._discarded_for else self._engine.damage
+
+    def discard(self) -> None:
+        """Forget all rows."""
+        self._discarded_for = self._engine.damage
+        self._install(0, Layers(), 0, 0)
+
+
+def _writes(table: int, layers: Layers, rows: Collection[Encoded], replaced: Iterable[Encoded] = ()) -> list[Write]:
+    """Return the writes that put `rows` and their index entries in the place of the rows `replaced`."""
+    entries = indexes.entry_writes(table, replaced, None) + indexes.entry_writes(table, rows, b"")
+    return entries + tables.row_writes(table, rows, has_layers=bool(layers.tables))
+
+
+def _size_of(rows: list[Row]) -> int:
+    """Return the size of rows, as pieces count it."""
+    return sum([len(row[0]) + len(row[1]) for row in rows]) + ROW_OVERHEAD_BYTES * len(rows)

@@ -1,0 +1,220 @@
+"""RocksDB as the engine of the disk store. Only this module imports `rocksdict`.
+
+RocksDB's own write-ahead log is off, because a restart replays the Raft log.
+"""
+
+import contextlib
+import ctypes
+import os
+import shutil
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain
+from typing import Any, Final
+from weakref import WeakSet
+
+import rocksdict
+
+from aegis_replication._base.forks import in_children
+from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
+from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage.files import RealFiles
+
+_MEBIBYTE: Final = 1024 * 1024
+CACHE_BYTES: Final = 64 * _MEBIBYTE
+_WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
+_WRITE_BUFFERS: Final = 3
+
+# rocksdict raises plain exceptions, so their texts are all that tells them apart.
+_OVERLOADED: Final = "Result incomplete"
+_FULL: Final = "No space left on device"
+_DAMAGED: Final = ("Corruption", "No such file or directory")
+
+
+class RocksEngine:
+    """An Engine in the directory `path`. Damage that is found on opening is reported by `damage`."""
+
+    # The process that has started RocksDB's threads. A forked child has none, so its flushes would wait forever.
+    _process = 0
+
+    def __init__(self, path: str, *, read_only: bool = False) -> None:
+        RocksEngine._process = RocksEngine._process or os.getpid()
+        if os.getpid() != RocksEngine._process:
+            raise StorageError(f"{path}: this process was forked from one that uses the disk store: spawn it instead")
+        self.path, self._is_read_only = path, read_only
+        self.damage: CorruptRecord | None = None
+        self.full = ""
+        self._write_options = rocksdict.WriteOptions()
+        for option in ("disable_wal", "no_slowdown"):
+            setattr(self._write_options, option, True)
+        # Open scans keep the database and its lock alive, so `close` ends them.
+        self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
+        self._closings = 0
+        self._db: Any = None
+        self._open()
+        in_children(self, RocksEngine._abandon)
+
+    def _abandon(self) -> None:
+        """Leak the database in a forked child, where its destructor would write to the parent's files."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
+        self._db, self._scans = None, WeakSet()
+
+    def _open(self) -> None:
+        """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
+        access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
+        options, files = _options(), RealFiles()
+        try:
+            if not self._is_read_only:
+                files.make_directory(self.path)
+                files.sync_directory(os.path.dirname(self.path))
+            # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
+            self._db = rocksdict.Rdict(self.path, options, {"default": options}, access)
+        except Exception as error:
+            failure = self._failure(error)
+            if self.damage is None:
+                raise failure from None
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the table files."""
+        return 0 if self._db is None else self._db.property_int_value("rocksdb.total-sst-files-size") or 0
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None."""
+        try:
+            value: bytes | None = self._db.get(key)
+        except Exception as error:
+            raise self._failure(error) from None
+        return value
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and values that [start, end) has at the time of this call."""
+        if start >= end:
+            return iter(())
+        rows = self._scan(start, end, reverse)
+        next(rows)
+        self._scans.add(rows)
+        return chain(rows, self._require_open(self._closings))
+
+    def _scan(self, start: bytes, end: bytes, reverse: bool) -> Generator[Any, None, None]:
+        """Yield None once the view is fixed, and then the rows."""
+        options = rocksdict.ReadOptions()
+        options.set_iterate_upper_bound(end)  # no lower bound: in rocksdict 0.3.29, it overwrites the upper one
+        try:
+            cursor = self._db.iter(options)
+            if reverse:
+                cursor.seek_to_last()
+                yield None
+                while cursor.valid() and (key := cursor.key()) >= start:
+                    yield key, cursor.value()
+                    cursor.prev()
+            else:
+                # `items` is twice as fast as a cursor, but ends silently at an error. The cursor takes over there.
+                rows, row = self._db.items(from_key=start, read_opt=options), None
+                yield None
+                for row in rows:
+                    yield row
+                cursor.seek(start if row is None else row[0] + b"\0")
+                while cursor.valid():
+                    yield cursor.key(), cursor.value()
+                    cursor.next()
+            cursor.status()
+        except Exception as error:
+            cursor = rows = None  # the traceback must not keep the database open
+            raise self._failure(error) from None
+
+    def _require_open(self, closings: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield nothing. Raises CorruptRecord if `close` has cut short the scan that this follows."""
+        if closings != self._closings:
+            raise CorruptRecord(self.path, 0, "the rest of a scan", "that the store was closed or replaced")
+        yield from ()
+
+    def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
+        """Atomically write `batch` and delete the ranges `cleared`. Returns False if that isn't possible now."""
+        if self.damage is not None:
+            return False
+        native = rocksdict.WriteBatch(raw_mode=True)
+        for key, value in batch:
+            if value is None:
+                native.delete(key)
+            else:
+                native[key] = value
+        for start, end in cleared:
+            native.delete_range(start, end)
+        try:
+            self._db.write(native, self._write_options)
+        except Exception as error:
+            failure = self._failure(error)
+            if isinstance(failure, CorruptRecord) or _OVERLOADED in str(error) or _FULL in str(error):
+                return False
+            raise failure from None
+        self.full = ""
+        return True
+
+    def flush(self) -> None:
+        """Make all earlier writes durable. Releases the GIL while it waits."""
+        try:
+            self._db.flush()
+        except Exception as error:
+            raise self._failure(error) from None
+
+    def _failure(self, error: Exception) -> StorageError:
+        """Return the error to raise for one of RocksDB, and record damage or a full disk."""
+        text = str(error)
+        if _FULL in text:
+            self.full = f"the disk of {self.path} is full: make room on it"
+            return DiskFailed(self.full)
+        if self.damage is None and any(sign in text for sign in _DAMAGED):
+            self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", text)
+        if self.damage is not None:
+            return self.damage.with_traceback(None)
+        return DiskFailed(f"{self.path}: {text}: check the disk, then start this node again")
+
+    def reset(self) -> None:
+        """Move the files to `<path>.damaged`, replacing earlier ones there, and open an empty database."""
+        self.close()
+        shutil.rmtree(f"{self.path}.damaged", ignore_errors=True)
+        try:
+            os.rename(self.path, f"{self.path}.damaged")
+        except OSError as error:
+            raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
+        self.damage = None
+        self._open()
+
+    def close(self) -> None:
+        """End all scans and close the database."""
+        self._closings += 1
+        for rows in list(self._scans):
+            rows.close()
+        db, self._db = self._db, None
+        if db is not None:
+            with contextlib.suppress(Exception):  # a failed last flush loses only what the log still holds
+                db.close()
+
+
+def _options() -> rocksdict.Options:
+    """Return options under which neither memory use nor the time to open grows with the data."""
+    blocks = rocksdict.BlockBasedOptions()
+    blocks.set_block_cache(rocksdict.Cache(CACHE_BYTES))
+    blocks.set_block_size(8 * 1024)
+    blocks.set_bloom_filter(10, False)  # each insert first looks for the previous item
+    blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
+    blocks.set_partition_filters(True)
+    blocks.set_cache_index_and_filter_blocks(True)
+    blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    options = rocksdict.Options(raw_mode=True)  # the default mode would unpickle values
+    options.set_block_based_table_factory(blocks)
+    options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
+    options.set_max_write_buffer_number(_WRITE_BUFFERS)
+    options.set_memtable_whole_key_filtering(True)
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    options.set_level_zero_file_num_compaction_trigger(8)
+    options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
+    options.set_bytes_per_sync(_MEBIBYTE)  # flushing a whole file at once would delay the flushes of the log
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_max_open_files(256)
+    options.set_skip_stats_update_on_db_open(True)
+    options.set_max_manifest_file_size(4 * _MEBIBYTE)
+    options.set_max_log_file_size(4 * _MEBIBYTE)
+    options.set_keep_log_file_num(2)
+    return options

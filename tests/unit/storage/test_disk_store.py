@@ -1,0 +1,213 @@
+"""The disk store against the memory store, across checkpoints, crashes, refused writes and splits."""
+
+from random import Random
+
+import pytest
+
+from aegis_replication._core.replica.checkpoints import install_store
+from aegis_replication._core.sharding import shard_machine as shard_module
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication.errors import CorruptRecord
+from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
+from aegis_replication.simulation.store_engine import SimulatedEngine
+from aegis_replication.state_machine._persistent import reference_in
+from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.commands import Put
+from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._state.table_space import TableSpace
+
+KEYS = [bytes([byte]) for byte in range(0, 256, 5)]
+
+
+class Lab:
+    """Stores on one simulated engine, with batches of two or three writes."""
+
+    def __init__(self, seed=0):
+        self.engine, self.random = SimulatedEngine(), Random(seed)
+        self.crash()
+
+    def crash(self):
+        self.engine.reopen()
+        self.space = TableSpace(self.engine, self.random)
+
+    def store(self, group=1, reference=None):
+        store = DiskStore(self.space, group, batch_bytes=300)
+        if reference is not None:
+            self.space.keep(group, reference.tables)
+            finish(store.attach(reference))
+        return store
+
+    def checkpoint(self, store, group=1):
+        [piece] = store.checkpoint(lambda: store.freeze(100))
+        self.engine.flush()
+        self.space.on_checkpoint_durable(group)
+        self.space.collect_garbage()
+        return reference_in(piece)
+
+
+def filled(store, value=b"old"):
+    for key in KEYS:
+        store.put(key, (value, 1))
+    return store
+
+
+def assert_holds(store, model):
+    assert (list(store.items()), len(store)) == (sorted(model.items()), len(model))
+    assert store.size_bytes == sum(len(key) + len(item[0]) + 16 for key, item in model.items())
+    tables = store.tracked_tables()
+    for index, field in (tables.by_lease, 4), (tables.by_expiry, 5):
+        pairs = sorted((item[field], key) for key, item in model.items() if item[field:] and item[field])
+        for minimum in (0, b""), (2, b"\x20"):
+            assert list(index.irange(minimum)) == [pair for pair in pairs if pair >= minimum]
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_crash_at_any_batch_returns_rows_and_indexes_to_the_checkpoint(strategy, seed):
+    lab = Lab(seed)
+    random, store, model, keys = lab.random, lab.store(), {}, KEYS
+    saved = lab.checkpoint(store), {}, keys
+    for step in range(400):
+        key, chance = random.choice(keys), random.random()
+        if chance < 0.5:
+            item = random.choice([(b"short", step), (b"long", step, 1, 2, random.randrange(4), random.randrange(4))])
+            assert store.put(key, item) == model.get(key)
+            model[key] = item
+        elif chance < 0.65:
+            assert store.delete(key) == model.pop(key, None)
+        elif chance < 0.85:
+            store.absorb_layers()
+            lab.engine.flush_after = random.randint(1, 3)
+        elif chance < 0.9:
+            saved = lab.checkpoint(store), dict(model), keys
+        elif chance < 0.97:
+            lab.crash()
+            store, model, keys = lab.store(1, saved[0]), dict(saved[1]), saved[2]
+        else:
+            *keys, moved = sorted(keys, key=lambda key: token_of(strategy, key))
+            finish(store.split_off(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
+            model.pop(moved, None)
+
+        if step % 3 == 0:
+            assert_holds(store, model)
+
+
+def test_a_checkpoint_stays_usable_until_the_next_one_is_durable():
+    lab = Lab()
+    store = filled(lab.store())
+    durable = lab.checkpoint(store)
+    filled(store, b"new").checkpoint(lambda: store.freeze(100))
+    store.put(b"later", (b"", 2))
+    lab.engine.flush_after = 1
+    filled(store, b"newer")
+
+    lab.crash()
+
+    assert_holds(lab.store(1, durable), dict.fromkeys(KEYS, (b"old", 1)))
+
+
+def test_refused_writes_stay_readable_and_stall_the_replica_until_the_engine_recovers():
+    lab = Lab()
+    store, item = filled(lab.store()), (b"new", 2, 1, 2, 7, 9)
+
+    lab.engine.is_overloaded = True
+    for key in KEYS:
+        store.put(key, item)
+    store.delete(KEYS[0])
+
+    assert store.is_stalled
+    assert store.checkpoint(lambda: store.freeze(100)) is None
+    assert_holds(store, dict.fromkeys(KEYS[1:], item))
+    lab.engine.is_overloaded = False
+    lab.space.probe()
+    assert not store.is_stalled
+    assert lab.checkpoint(store).keys == len(KEYS) - 1
+
+
+def test_a_parent_that_restarts_from_before_its_split_leaves_the_child_unchanged():
+    lab = Lab()
+    parent = filled(lab.store())
+    before = lab.checkpoint(parent)
+    moved = finish(filled(parent, b"new").split_off(b"\x80", 100, is_hashed=False))
+    lab.engine.flush()
+
+    lab.crash()
+    parent, child = lab.store(1, before), lab.store(2, moved)
+
+    assert_holds(parent, dict.fromkeys(KEYS, (b"old", 1)))
+    assert_holds(child, {key: (b"new", 1) for key in KEYS if key >= b"\x80"})
+
+
+def test_a_split_copies_nothing_and_its_table_is_deleted_when_both_halves_have_absorbed_it():
+    lab = Lab()
+    parent = filled(lab.store())
+    [shared] = lab.checkpoint(parent).tables
+    lab.engine.flush()
+    before = lab.engine.flushed_keys()
+
+    child = lab.store(2, finish(parent.split_off(b"\x80", 100, is_hashed=True)))
+
+    lab.engine.flush()
+    assert lab.engine.flushed_keys() == before
+    for group, store in enumerate([parent, child], 1):
+        assert shared in lab.space.headers
+        while store.absorb_layers():
+            pass
+        lab.checkpoint(store, group)
+    lab.engine.flush()
+    assert len(lab.engine.flushed_keys()) == len(KEYS) + 2  # the rows and two headers
+    assert sorted([*parent.keys(), *child.keys()]) == KEYS
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_both_stores_give_the_same_pieces_through_repeated_splits(strategy, monkeypatch):
+    monkeypatch.setattr(shard_module, "_PIECE_BYTES", 50)
+    lab, on_disk, in_memory = Lab(), shard_machine(), shard_machine()
+    store = install_store(on_disk, 1, lab.store)
+    for machine in on_disk, in_memory:
+        for key in KEYS:
+            machine.inner.handlers[Put](Put(key, key))
+
+    for at in b"\xc1" * SPLIT_KEY_BYTES_MAX, b"\x80", b"\x7f\xff":
+        for machine in on_disk, in_memory:
+            finish(machine.inner.handlers[Split](Split(strategy, at)))
+        checkpoint = list(store.checkpoint(on_disk.freeze))
+        on_disk.restore(checkpoint)
+
+        assert len(checkpoint) <= 7
+        assert [piece for each in checkpoint for piece in lab.space.expand(each)] == list(in_memory.freeze())
+        assert (list(on_disk.freeze()), on_disk.digest()) == (list(in_memory.freeze()), in_memory.digest())
+
+
+def test_the_previous_rows_are_served_until_a_snapshot_is_installed_completely():
+    store = filled(Lab().store())
+
+    for _ in store.restore([[(key, b"new", 2)] for key in KEYS[:3]]):
+        assert_holds(store, dict.fromkeys(KEYS, (b"old", 1)))
+
+    assert_holds(store, dict.fromkeys(KEYS[:3], (b"new", 2)))
+
+
+def test_a_checkpoint_is_refused_by_an_engine_that_is_older_newer_or_another():
+    lab = Lab()
+    store = filled(lab.store())
+    first, older = lab.checkpoint(store), lab.engine.copy()
+    second = lab.checkpoint(filled(store, b"new"))
+    lab.engine.flush()
+
+    for engine, reference in (lab.engine, first), (older, second), (SimulatedEngine(), second):
+        lab.engine = engine
+        lab.crash()
+        with pytest.raises(CorruptRecord, match="checkpoint refers to"):
+            lab.store(1, reference)
+
+
+def test_a_count_in_steps_ignores_later_writes():
+    store = filled(Lab().store())
+    steps = store.count_in_steps(KEYS[1], None)
+
+    next(steps)
+    store.delete(KEYS[-1])
+
+    assert finish(steps) == len(KEYS) - 1

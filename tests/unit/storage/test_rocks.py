@@ -1,0 +1,70 @@
+"""The behaviour of rocksdict that the disk store has to work around."""
+
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from aegis_replication.errors import CorruptRecord
+from aegis_replication.storage._state.rocks import CACHE_BYTES, RocksEngine
+
+ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
+
+
+@pytest.fixture
+def path(tmp_path):
+    """Return the directory of a closed engine that holds ROWS in one file."""
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        engine.write(ROWS)
+        engine.flush()
+    return engine.path
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_keeps_its_bounds_and_does_not_see_later_writes(path, reverse):
+    with closing(RocksEngine(path)) as engine:
+        rows = engine.scan(b"0010", b"0020", reverse=reverse)
+
+        engine.write([(b"0015", None), (b"0019x", b"later")])
+
+        assert list(rows) == sorted(ROWS[10:20], reverse=reverse)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_flipped_bit_fails_scans_and_reads_until_the_engine_is_reset(path, reverse):
+    [file] = Path(path).glob("*.sst")
+    data = bytearray(file.read_bytes())
+    data[data.index(ROWS[100][1])] ^= 1
+    file.write_bytes(data)
+
+    with closing(RocksEngine(path)) as engine:
+        with pytest.raises(CorruptRecord, match="checksum"):
+            list(engine.scan(b"", b"9", reverse=reverse))
+        with pytest.raises(CorruptRecord, match="checksum"):
+            engine.get(ROWS[100][0])
+        engine.reset()
+
+        assert engine.write(ROWS[:1])
+        assert list(engine.scan(b"", b"9")) == ROWS[:1]
+    assert Path(f"{path}.damaged", file.name).read_bytes() == data
+
+
+def test_closing_releases_the_directory_and_fails_open_scans(path):
+    with closing(RocksEngine(path)) as engine:
+        rows = engine.scan(b"", b"9")
+
+    RocksEngine(path).close()
+
+    with pytest.raises(CorruptRecord, match="closed"):
+        list(rows)
+
+
+def test_a_reopened_engine_has_its_cache_and_neither_pickles_nor_logs(path):
+    with closing(RocksEngine(path)) as engine:
+        engine.write(ROWS)
+
+        assert engine._db.property_int_value("rocksdb.block-cache-capacity") == CACHE_BYTES
+        assert not any(file.stat().st_size for file in Path(path).glob("*.log"))
+        with pytest.raises(Exception, match="bytes"):
+            engine.write([(b"key", ["not bytes"])])
