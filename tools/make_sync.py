@@ -20,6 +20,7 @@ FILES = {
         ("UsersClient", "_client.admin.users"),
         ("BackupClient", "_client.admin.backup"),
     ),
+    "sync/coordination.py": (("CoordinationClient", "_client.coordination"),),
     "sync/client.py": (
         ("WriteBatch", "_client.batch"),
         ("Transaction", "_client.transactions.transaction"),
@@ -35,11 +36,18 @@ FILES = {
 }
 STUB = "sync/__init__.pyi"
 SUBJECTS = {
+    "sync/coordination.py": "Watches, expiry, leases and locks without `await`: a part of the blocking Client.",
     "sync/operations.py": "Changes of members and users, and backups, without `await`: parts of the blocking Client.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
     "sync/local.py": "A database or a cluster inside a blocking program: open(), restore() and LocalCluster.",
 }
 TWINS = {
+    "Watch": "aegis_replication.sync.watch",
+    "Mirror": "aegis_replication.sync.watch",
+    "Lease": "aegis_replication.sync.locks",
+    "Lock": "aegis_replication.sync.locks",
+    "Election": "aegis_replication.sync.locks",
+    "CoordinationClient": "aegis_replication.sync.coordination",
     "WriteBatch": "aegis_replication.sync.client",
     "Transaction": "aegis_replication.sync.client",
     "MembersClient": "aegis_replication.sync.operations",

@@ -35,6 +35,18 @@ _HOMES = {
     "Transaction": "transaction",
     "TransactionCoordinator": "transaction",
     "TwoPhaseCommit": "transaction",
+    # watches, leases and locks
+    "Watch": "_client.watch.stream",
+    "Change": "_core.watch.feed",
+    "Mirror": "_client.watch.mirror",
+    "Lease": "_client.leases.lease",
+    "Lock": "_client.locks.lock",
+    "Held": "_client.locks.lock",
+    "Election": "_client.locks.election",
+    "Leader": "_client.locks.election",
+    "Compacted": "errors",
+    "LeaseLost": "errors",
+    "NotAcquired": "errors",
     # custom state machines
     "StateMachine": "state_machine._user.api",
     "command": "state_machine._user.api",

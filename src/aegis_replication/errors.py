@@ -105,6 +105,18 @@ class NotAnInteger(AegisError):
     """The incremented value isn't a decimal integer, or the sum overflows 64 bits. Nothing was changed."""
 
 
+class Compacted(AegisError):
+    """The history no longer has the changes that a watch needs. It is complete only above the revision `floor`."""
+
+    def __init__(self, message: str, floor: int = 0) -> None:
+        super().__init__(message)
+        self.floor = floor
+
+
+class LeaseLost(AegisError):
+    """A lease or lock has ended, or can no longer be trusted. A write that raises this error had no effect."""
+
+
 # --- retryable errors
 
 
@@ -134,6 +146,10 @@ class Conflict(Retryable):
     def __init__(self, key: bytes) -> None:
         super().__init__(f"key {key[:60]!r} was changed by another writer since this transaction read it: run it again")
         self.key = key
+
+
+class NotAcquired(Retryable, TimeoutError):
+    """Others held a lock, semaphore or leadership until the timeout. This error is also a TimeoutError."""
 
 
 class Overloaded(Retryable):

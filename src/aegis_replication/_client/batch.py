@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Self
 
 from aegis_replication._client.arguments import value_bytes, whole
+from aegis_replication._client.guards import Fence, Guards, LeaseLike
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
     BatchResult,
@@ -12,7 +13,6 @@ from aegis_replication.state_machine.commands import (
     DeleteRange,
     Increment,
     Operation,
-    Put,
     prefix_end,
     text_key,
 )
@@ -28,10 +28,11 @@ class WriteBatch:
     commit applies all of its writes again.
     """
 
-    __slots__ = ("_conditions", "_operations", "_write")
+    __slots__ = ("_conditions", "_guards", "_operations", "_write")
 
     def __init__(self, write: Callable[..., Awaitable[BatchResult]]) -> None:
         self._write = write
+        self._guards = Guards()
         self._operations: list[Operation] = []
         self._conditions: list[Condition] = []
 
@@ -57,9 +58,16 @@ class WriteBatch:
         )
         return self
 
-    def put(self, key: bytes | str, value: bytes | str) -> Self:
-        """Set `key` to `value`."""
-        self._operations.append(Put(text_key(key), value_bytes(value)))
+    def fence(self, held: Fence) -> Self:
+        """Apply the batch only if the lock `held` is still held. Otherwise `commit` raises LeaseLost."""
+        self._conditions.append(self._guards.fence(held))
+        return self
+
+    def put(
+        self, key: bytes | str, value: bytes | str, *, ttl: float | None = None, lease: LeaseLike | None = None
+    ) -> Self:
+        """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
+        self._operations.append(self._guards.put(text_key(key), value_bytes(value), ttl, lease))
         return self
 
     def delete(self, key: bytes | str) -> Self:
@@ -88,4 +96,8 @@ class WriteBatch:
         version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
         fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
-        return await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
+        await self._guards.prepare()
+        result = await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
+        if result.failed is not None and result.failed < len(self._conditions):
+            self._guards.check(self._conditions[result.failed])
+        return result

@@ -31,6 +31,9 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.batch import WriteBatch
+from aegis_replication._client.coordination import CoordinationClient
+from aegis_replication._client.guards import Guards, LeaseLike
+from aegis_replication._client.leases.renewal import Renewals
 from aegis_replication._client.machines import MachineProxy, marked
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import Refusal
@@ -42,12 +45,14 @@ from aegis_replication._client.rpc.levels import Reading, check_writing, reading
 from aegis_replication._client.rpc.links import Connector, Dialer
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
+from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.rpc.replicas import Replicas
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import Shards
+from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
@@ -70,6 +75,7 @@ from aegis_replication.state_machine.commands import (
     BatchResult,
     Command,
     CompareAndSet,
+    CompareAndStore,
     Condition,
     Count,
     Delete,
@@ -154,7 +160,7 @@ class TcpDialer:
         )
 
 
-class Client(UsersClient, BackupClient):
+class Client(CoordinationClient, UsersClient, BackupClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of tasks of one event loop may use it at a time.
@@ -208,7 +214,9 @@ class Client(UsersClient, BackupClient):
         self._exchange = Exchange(self._connector, addresses)
         self._replicas = Replicas(self._connector, self._random)
         self._replicas.links.on_settings = self._exchange.note_settings
-        self._all_links = self._exchange.links, self._replicas.links
+        self._all_links = [self._exchange.links, self._replicas.links]
+        self._polls = Polls(self._connector, self._random, self._all_links)
+        self._renewals = Renewals()
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
         self._router = self._home.router
@@ -236,13 +244,30 @@ class Client(UsersClient, BackupClient):
 
     # --- one key ---
 
-    async def put(self, key: Text, value: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
+    async def put(
+        self,
+        key: Text,
+        value: Text,
+        *,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Set `key` to `value`, and return the key's new version.
 
         Returns once the write is durable on a majority. With consistency="all", also waits until every voter has
         applied it; on timeout, NotEverywhere names the lagging voters.
+
+        The key is deleted after `ttl` seconds, or when `lease` ends. A put with neither makes the key permanent.
         """
-        version: int = await self._write(Put(text_key(key), value_bytes(value)), consistency, timeout)
+        if ttl is None and lease is None:
+            command: Command = Put(text_key(key), value_bytes(value))
+        else:
+            guards = Guards()
+            command = guards.put(text_key(key), value_bytes(value), ttl, lease)
+            await guards.prepare()
+        version: int = await self._write(command, consistency, timeout)
         return version
 
     async def get(
@@ -320,6 +345,8 @@ class Client(UsersClient, BackupClient):
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Swap:
@@ -331,16 +358,23 @@ class Client(UsersClient, BackupClient):
 
         `new=None` removes the key. `expect_version=0` requires the key to be absent. If both expectations are given,
         both must hold; if neither is, InvalidArgument is raised. The result is truthy if the key was set, and its
-        `version` is the key's current version.
+        `version` is the key's current version. `ttl` and `lease` are those of `put`.
         """
         if expect is None and expect_version is None:
             raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
-        command = CompareAndSet(
+        command: CompareAndSet | CompareAndStore = CompareAndSet(
             text_key(key),
             None if new is None else value_bytes(new),
             None if expect is None else value_bytes(expect),
             None if expect_version is None else whole("expect_version", expect_version),
         )
+        if ttl is not None or lease is not None:
+            if command.value is None:
+                raise InvalidArgument("new=None removes the key: leave out ttl= and lease=")
+            guards = Guards()
+            expiry = guards.expiry(command.key, ttl, lease)
+            command = CompareAndStore(command.key, command.value, command.expect, command.expect_version, *expiry)
+            await guards.prepare()
         swap: Swap = await self._write(command, consistency, timeout)
         return swap
 
@@ -769,6 +803,7 @@ class Client(UsersClient, BackupClient):
                 await asyncio.shield(asyncio.wrap_future(closing))
             else:
                 self._replicas.close()
+                self._polls.close()
                 exchange.close()
         finally:
             if self._on_close is not None:
@@ -782,9 +817,11 @@ class Client(UsersClient, BackupClient):
                 await self._shards.close()
         finally:
             self._replicas.close()
+            self._polls.close()
             self._exchange.close()
         await self._exchange.wait_closed()
-        await self._replicas.links.wait_closed()
+        for links in self._all_links[1:]:
+            await links.wait_closed()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Have the event loop close a client that was dropped while open. This never waits, on any thread."""
@@ -814,6 +851,7 @@ class Client(UsersClient, BackupClient):
         """Fail all pending and future calls with the error from `refusal`. None accepts calls again."""
         self._exchange.refuse(refusal)
         self._replicas.refuse(refusal)
+        self._polls.refuse(refusal)
 
     async def _route(self, asked: Any, timeout: float | None) -> float:
         """Fetch the shard map if it isn't known yet, and return the seconds left for the call `asked`."""
@@ -824,6 +862,12 @@ class Client(UsersClient, BackupClient):
                 self._shards = Shards(self._routes, self._make_group)
             self._is_routed = True
         return seconds
+
+    async def _topology(self, name: str, timeout: float | None = None) -> Topology:
+        """Return the access to each shard for the operation `name`."""
+        await self._route(name, timeout)
+        groups = self._home if self._shards is None else self._shards.layouts
+        return Topology(self._exchange, self._polls, groups, name, self.timeout if timeout is None else float(timeout))
 
     def _make_group(self, shard: Shard) -> Group:
         """Return the Group through which this client uses `shard`."""

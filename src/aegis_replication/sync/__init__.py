@@ -17,8 +17,14 @@ from aegis_replication.sync.local import Database as Database
 from aegis_replication.sync.local import LocalCluster as LocalCluster
 from aegis_replication.sync.local import open as open
 from aegis_replication.sync.local import restore as restore
+from aegis_replication.sync.locks import Election as Election
+from aegis_replication.sync.locks import Held as Held
+from aegis_replication.sync.locks import Lease as Lease
+from aegis_replication.sync.locks import Lock as Lock
 from aegis_replication.sync.machines import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+from aegis_replication.sync.watch import Mirror as Mirror
+from aegis_replication.sync.watch import Watch as Watch
 
 _ASYNC_ONLY = ("Cluster", "RaftNode", "TransactionCoordinator")
 

@@ -5,9 +5,11 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 
 from aegis_replication import AegisError as AegisError
 from aegis_replication import BatchResult as BatchResult
+from aegis_replication import Change as Change
 from aegis_replication import ChangePending as ChangePending
 from aegis_replication import ChangeRefused as ChangeRefused
 from aegis_replication import CommandFailed as CommandFailed
+from aegis_replication import Compacted as Compacted
 from aegis_replication import ConfigError as ConfigError
 from aegis_replication import Conflict as Conflict
 from aegis_replication import CorruptRecord as CorruptRecord
@@ -21,6 +23,8 @@ from aegis_replication import InvalidArgument as InvalidArgument
 from aegis_replication import InvalidCommand as InvalidCommand
 from aegis_replication import JumpHash as JumpHash
 from aegis_replication import KeyValue as KeyValue
+from aegis_replication import Leader as Leader
+from aegis_replication import LeaseLost as LeaseLost
 from aegis_replication import LevelNotSupported as LevelNotSupported
 from aegis_replication import LimitExceeded as LimitExceeded
 from aegis_replication import LWWRegister as LWWRegister
@@ -28,6 +32,7 @@ from aegis_replication import NodeBehind as NodeBehind
 from aegis_replication import NodeConfig as NodeConfig
 from aegis_replication import NodeFailed as NodeFailed
 from aegis_replication import NodeStatus as NodeStatus
+from aegis_replication import NotAcquired as NotAcquired
 from aegis_replication import NotAnInteger as NotAnInteger
 from aegis_replication import NotEnoughNodes as NotEnoughNodes
 from aegis_replication import NotEverywhere as NotEverywhere
@@ -65,5 +70,11 @@ from aegis_replication.sync.local import Database as Database
 from aegis_replication.sync.local import LocalCluster as LocalCluster
 from aegis_replication.sync.local import open as open
 from aegis_replication.sync.local import restore as restore
+from aegis_replication.sync.locks import Election as Election
+from aegis_replication.sync.locks import Held as Held
+from aegis_replication.sync.locks import Lease as Lease
+from aegis_replication.sync.locks import Lock as Lock
 from aegis_replication.sync.machines import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+from aegis_replication.sync.watch import Mirror as Mirror
+from aegis_replication.sync.watch import Watch as Watch

@@ -12,6 +12,7 @@ from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
 from aegis_replication._client import batch, client
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication._client.client import Found, NamesAndTypes
+from aegis_replication._client.guards import Fence, LeaseLike
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions import transaction
 from aegis_replication._client.transactions.recovery import RecoveryReport
@@ -22,6 +23,7 @@ from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
+from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.machines import MachineProxy
 from aegis_replication.sync.objects import ObjectHandle
 from aegis_replication.sync.operations import BackupClient, UsersClient
@@ -62,9 +64,16 @@ class WriteBatch:
         self._inner.require(key, expect=expect, expect_version=expect_version)
         return self
 
-    def put(self, key: bytes | str, value: bytes | str) -> Self:
-        """Set `key` to `value`."""
-        self._inner.put(key, value)
+    def fence(self, held: Fence) -> Self:
+        """Apply the batch only if the lock `held` is still held. Otherwise `commit` raises LeaseLost."""
+        self._inner.fence(held)
+        return self
+
+    def put(
+        self, key: bytes | str, value: bytes | str, *, ttl: float | None = None, lease: LeaseLike | None = None
+    ) -> Self:
+        """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
+        self._inner.put(key, value, ttl=ttl, lease=lease)
         return self
 
     def delete(self, key: bytes | str) -> Self:
@@ -217,7 +226,7 @@ class Transaction:
         call(self._inner.__aexit__(kind, error, traceback))
 
 
-class Client(UsersClient, BackupClient):
+class Client(CoordinationClient, UsersClient, BackupClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of threads may use it at a time.
@@ -257,13 +266,26 @@ class Client(UsersClient, BackupClient):
         self._inner, self._thread = inner, thread
         return self
 
-    def put(self, key: Text, value: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
+    def put(
+        self,
+        key: Text,
+        value: Text,
+        *,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Set `key` to `value`, and return the key's new version.
 
         Returns once the write is durable on a majority. With consistency="all", also waits until every voter has
         applied it; on timeout, NotEverywhere names the lagging voters.
+
+        The key is deleted after `ttl` seconds, or when `lease` ends. A put with neither makes the key permanent.
         """
-        return self._thread.call(self._inner.put(key, value, consistency=consistency, timeout=timeout))
+        return self._thread.call(
+            self._inner.put(key, value, ttl=ttl, lease=lease, consistency=consistency, timeout=timeout)
+        )
 
     def get(
         self,
@@ -329,6 +351,8 @@ class Client(UsersClient, BackupClient):
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Swap:
@@ -340,11 +364,18 @@ class Client(UsersClient, BackupClient):
 
         `new=None` removes the key. `expect_version=0` requires the key to be absent. If both expectations are given,
         both must hold; if neither is, InvalidArgument is raised. The result is truthy if the key was set, and its
-        `version` is the key's current version.
+        `version` is the key's current version. `ttl` and `lease` are those of `put`.
         """
         return self._thread.call(
             self._inner.cas(
-                key, new, expect=expect, expect_version=expect_version, consistency=consistency, timeout=timeout
+                key,
+                new,
+                expect=expect,
+                expect_version=expect_version,
+                ttl=ttl,
+                lease=lease,
+                consistency=consistency,
+                timeout=timeout,
             )
         )
 

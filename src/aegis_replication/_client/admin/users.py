@@ -31,7 +31,7 @@ class UsersClient(MembersClient):
     """
 
     _login: Login
-    _all_links: tuple[Links, ...]
+    _all_links: list[Links]
 
     async def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
         """Return all users with their roles and the ids of their tokens, ordered by name."""

@@ -34,7 +34,7 @@ class Group:
     """
 
     def __init__(self, exchange: Exchange, replicas: Replicas, locator: Locator, random: Random) -> None:
-        self._exchange = exchange
+        self._exchange, self.locator = exchange, locator
         self.writer = Writer(exchange, locator, random)
         self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
         self.router = self.writer.router
@@ -51,6 +51,11 @@ class Group:
     @cached_property
     def commit_writer(self) -> Writer:
         """The writer of Commit commands. Their sequences wait for other shards, so they too have their own session."""
+        return self._make_writer()
+
+    @cached_property
+    def lease_writer(self) -> Writer:
+        """The writer of lease commands, which must not queue after a full window of plain writes."""
         return self._make_writer()
 
     def is_level_all(self, consistency: str | None) -> bool:

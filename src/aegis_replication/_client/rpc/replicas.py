@@ -60,11 +60,12 @@ class Replicas:
         timeout: float,
         *,
         at: tuple[NodeId, str] | None = None,
+        wait: float = 0.0,
     ) -> bytes:
         """Return the answer to `query` in the group of `locator`, by any replica or the node and address `at`.
 
         Raises DeadlineExceeded or Unavailable if no replica replies in time, Overloaded if too many reads are pending,
-        or the state machine's error. `what` describes the read in errors.
+        or the state machine's error. `what` describes the read in errors. A replica may hold it for `wait` seconds.
         """
         if self._refusal is not None:
             raise self._refusal()
@@ -86,7 +87,7 @@ class Replicas:
                 if at is not None:
                     link.check_node(at[0])
                 was_sent = True
-                seconds = min(deadline - loop.time(), ANSWER_SECONDS + self.links.travel_seconds(address))
+                seconds = min(deadline - loop.time(), wait + ANSWER_SECONDS + self.links.travel_seconds(address))
                 status, answer = await self._ask(link, locator.group, body, seconds)
             except (Refused, ProtocolError) as error:
                 refusing.add(address)
@@ -110,6 +111,10 @@ class Replicas:
             raise Refused(f"{what}: {why}")
         text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{last_error}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
+
+    def prefer(self, group: GroupId, address: str) -> None:
+        """Send the reads of `group` to `address`, unless a replica has been chosen."""
+        self._chosen.setdefault(group, address)
 
     def _choose(self, locator: Locator) -> str:
         """Return the address of the group's current replica, chosen at random on the first read."""

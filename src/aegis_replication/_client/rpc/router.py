@@ -56,6 +56,12 @@ class Router:
         """The most recent failure, for the message of a call that times out."""
         return self._locator.label + self._leadership.last_error
 
+    @property
+    def leader_address(self) -> str | None:
+        """The address of the node that is taken for the leader, if any."""
+        leader = self._leadership.leader
+        return None if leader is None else leader.address
+
     def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
         """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
         call = self._exchange.new_call(self, kind, asked, body, timeout, is_internal=is_internal)

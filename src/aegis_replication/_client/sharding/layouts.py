@@ -78,7 +78,7 @@ class Layout:
     def ids_of_range(self, start: bytes, end: bytes | None) -> list[GroupId]:
         """Return the shards that may hold keys of a range: only one if all its keys have the same hash tag."""
         shards = self.map.shards_for_range(start, end)
-        if self.map.strategy == "hash" and _has_one_tag(start, end):
+        if self.map.strategy == "hash" and (_has_one_tag(start, end) or _is_one_key(start, end)):
             return [self.id_of(start)]
         return [shard.id for shard in shards] or [self.id_of(start)]
 
@@ -129,6 +129,11 @@ class Layouts:
             raise NotEverywhere(name, (), str(error)) from None
         for part in layout.map.shards_within(shard):
             await layout.groups[part.id].wait_shown(name, deadline)
+
+
+def _is_one_key(start: object, end: object) -> bool:
+    """Whether `start` is the only key from `start` up to `end`."""
+    return isinstance(start, bytes) and end == start + b"\0"
 
 
 def _has_one_tag(start: object, end: object) -> bool:

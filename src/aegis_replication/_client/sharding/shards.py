@@ -56,6 +56,11 @@ class Shards:
         self._layouts = Layouts(routes, make_group)
         self._commits = Commits(self._layouts.groups)
 
+    @property
+    def layouts(self) -> Layouts:
+        """The client's view of the shard map."""
+        return self._layouts
+
     def id_of(self, key: bytes) -> GroupId:
         """Return the id of the shard that holds `key`."""
         return self._layouts.newest().id_of(key)

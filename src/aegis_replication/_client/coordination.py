@@ -1,0 +1,157 @@
+"""The client's calls for watches, expiry, leases, locks and elections."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._client.arguments import Text, key_range, seconds_of, whole
+from aegis_replication._client.guards import ttl_ms_of
+from aegis_replication._client.leases.lease import Lease
+from aegis_replication._client.leases.renewal import Renewals
+from aegis_replication._client.leases.requests import time_to_live
+from aegis_replication._client.locks.election import Election
+from aegis_replication._client.locks.lock import Lock
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._client.watch.mirror import Mirror
+from aegis_replication._client.watch.stream import Watch
+from aegis_replication._core.leases.recipes import Recipe
+from aegis_replication._core.watch.cursors import decode_cursor
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import Get, Touch, text_key
+from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN
+
+TTL_SECONDS: Final = 10.0
+ROOT: Final = "locks"
+
+
+class CoordinationClient:
+    """The part of Client that watches keys, lets them expire, and holds locks."""
+
+    _renewals: Renewals
+    _topology: Callable[..., Awaitable[Topology]]
+    _read: Callable[..., Awaitable[Any]]
+    _write: Callable[..., Awaitable[Any]]
+
+    def watch(
+        self,
+        key: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        initial: bool = False,
+        since: str | None = None,
+        timeout: float | None = None,
+    ) -> Watch:
+        """Return the stream of changes of `key`, or of a range that is given as in `list`.
+
+            async with db.watch(prefix="cfg/", initial=True) as changes:
+                async for change in changes:
+                    print(change.kind, change.key, change.value)
+
+        Each change after the start of the block is delivered once, in order for each key and within a shard. With
+        `initial`, the existing keys come first. `since` resumes at a cursor instead, and implies the cursor's range.
+
+        Raises Compacted if the history no longer has the next change, and Unavailable if no current replica is
+        reachable for `timeout` seconds.
+        """
+        has_range = (prefix, start, end) != (None, None, None)
+        if key is not None and has_range:
+            raise InvalidArgument("key= can't be combined with prefix=, start= or end=: give one or the other")
+        span = key_range(prefix, start, end) if key is None else (text_key(key), text_key(key) + b"\0")
+        if span[1] is not None and span[1] <= span[0]:
+            raise InvalidArgument(f"the range from {start!r} to {end!r} is empty: give an end after the start")
+        connect = partial(self._topology, "watch", None if timeout is None else seconds_of(timeout))
+        if since is None:
+            return Watch(connect, span, initial=initial)
+        if initial:
+            raise InvalidArgument("a watch starts either with the initial keys or at a cursor: give initial or since")
+        watched, positions = decode_cursor(since)
+        if (has_range or key is not None) and span != watched:
+            raise InvalidArgument(f"the cursor belongs to a watch of other keys, from {watched[0]!r}: give the same")
+        return Watch(connect, watched, since=positions)
+
+    def mirror(self, prefix: Text, *, timeout: float | None = None) -> Mirror:
+        """Return a read-only mapping of the keys that begin with `prefix`, which stays current during its block.
+
+            async with db.mirror("cfg/") as config:
+                print(config.get("cfg/level"))
+
+        The mirror recovers from outages and from Compacted by itself. `timeout` is that of `watch`.
+        """
+        return Mirror(partial(self.watch, prefix=text_key(prefix), initial=True, timeout=timeout))
+
+    async def ttl(self, key: Text, *, timeout: float | None = None) -> float | None:
+        """Return the seconds until `key` expires: `math.inf` if it never does, and None if it is absent.
+
+        For a leased key, this is the time left without another renewal, or 0 if the lease is another user's.
+        """
+        name = text_key(key)
+        return await time_to_live(await self._topology("ttl", timeout), name)
+
+    async def touch(
+        self, key: Text, ttl: float | None, *, consistency: str | None = None, timeout: float | None = None
+    ) -> int:
+        """Let `key` expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
+
+        The key keeps its value and is detached from its lease. Watches see a put.
+        """
+        return int(await self._write(Touch(text_key(key), 0 if ttl is None else ttl_ms_of(ttl)), consistency, timeout))
+
+    def lease(self, ttl: float = TTL_SECONDS) -> Lease:
+        """Return a lease, whose keys are deleted at the end of its block, or `ttl` seconds after its last renewal.
+
+            async with db.lease(ttl=10) as lease:
+                await db.put("services/a", "10.0.0.7:80", lease=lease)
+
+        The client renews the lease in the background. If that fails for `ttl` seconds, the block raises LeaseLost.
+        """
+        return self._lease(ttl_ms_of(ttl, LEASE_TTL_MS_MIN))
+
+    def lock(self, name: Text, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT) -> Lock:
+        """Return a fair lock that is held during its block, under a lease of `ttl` seconds. It is not reentrant.
+
+            async with db.lock("nightly", timeout=60) as held:
+                await db.batch().fence(held).put("report", "done").commit()
+
+        If others hold the lock for `timeout` seconds, NotAcquired is raised; 0 tries once, and None waits indefinitely.
+        Each request has the client's timeout. If the lease is lost, the block raises LeaseLost. The lock's keys begin
+        with `root`.
+        """
+        return self.semaphore(name, 1, ttl=ttl, timeout=timeout, root=root)
+
+    def semaphore(
+        self, name: Text, slots: int, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT
+    ) -> Lock:
+        """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
+
+        The first use stores `slots`, and another number then raises InvalidArgument. Tokens rise for each slot.
+        """
+        return self._lock(Recipe(text_key(root), text_key(name), whole("slots", slots)), name, b"", ttl, timeout)
+
+    def election(self, name: Text, *, ttl: float = TTL_SECONDS, root: Text = ROOT) -> Election:
+        """Return the election `name`: a lock whose holder publishes a value.
+
+            async with db.election("scheduler").campaign("worker-1") as held:
+                print("leading with token", held.token)
+
+        `ttl` and `root` are those of `lock`.
+        """
+        recipe = Recipe(text_key(root), text_key(name))
+        key = recipe.holder_key(0)
+        return Election(
+            lambda value, own, timeout: self._lock(recipe, name, value, ttl if own is None else own, timeout),
+            partial(self._read, Get(key), READINGS[QUORUM]),
+            partial(self.watch, key, initial=True),
+        )
+
+    def _lease(self, ttl_ms: int, label: str = "") -> Lease:
+        """Return a new lease. `label` is used in errors."""
+        return Lease(partial(self._topology, label or "lease"), self._renewals, ttl_ms, label)
+
+    def _lock(self, recipe: Recipe, name: Text, value: bytes, ttl: float, timeout: float | None) -> Lock:
+        """Return the lock of `recipe`, whose holder stores `value`."""
+        label = f"lock {text_key(name).decode(errors='replace')!r}"
+        make_lease = partial(self._lease, ttl_ms_of(ttl, LEASE_TTL_MS_MIN), label)
+        return Lock(recipe, value, timeout, make_lease, lambda batch: self._write(batch, QUORUM, None, name=label))

@@ -1,0 +1,1 @@
+"""Leases, their renewal, and the expiry of keys."""

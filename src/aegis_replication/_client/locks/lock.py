@@ -1,0 +1,144 @@
+"""Locks and semaphores: the requests behind the steps of a recipe."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from aegis_replication._base.arguments import real_number
+from aegis_replication._client.leases.lease import Lease
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._client.watch.stream import Watch
+from aegis_replication._core.leases.recipes import Read, Recipe, Wait
+from aegis_replication._core.watch.cursors import Position, Span, position_after
+from aegis_replication.errors import Compacted, InvalidArgument, LeaseLost, NotAcquired, OutcomeUnknown, Unavailable
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Batch, Condition, Store
+from aegis_replication.state_machine.coordination import Select, WholeItem
+
+
+class Held:
+    """An acquired lock, semaphore slot or leadership.
+
+    `token` is the fencing token, which is higher than that of every earlier holder of `key`. The event `lost` is set
+    if the holder's `lease` is lost.
+    """
+
+    def __init__(self, lease: Lease, fence: Condition) -> None:
+        self.lease, self.lost = lease, lease.lost
+        self.key, self.token = fence.key, fence.expect_version or 0
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the holder's lease can still be trusted. Only a fence protects a write against a later pause."""
+        return self.lease.is_valid
+
+
+class Lock:
+    """A context manager that acquires a lock or a semaphore slot, and returns a Held. Tasks may share it."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        value: bytes,
+        timeout: float | None,
+        make_lease: Callable[[], Lease],
+        write: Callable[[Batch], Awaitable[Any]],
+    ) -> None:
+        self._seconds = None if timeout is None else real_number(timeout)
+        if timeout is not None and (self._seconds is None or not self._seconds >= 0):
+            raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
+        self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write
+        self._holders: dict[object, Held] = {}  # by task or thread
+
+    async def __aenter__(self) -> Held:
+        held = await self._acquire(asyncio.current_task())
+        held.lease._guard_task()
+        return held
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._release(asyncio.current_task(), error)
+
+    async def _acquire(self, owner: object) -> Held:
+        """Acquire the lock for `owner`. A waiter that loses its lease queues again with a new one."""
+        if owner in self._holders:
+            raise InvalidArgument("locks are not reentrant: leave the block before entering it again")
+        deadline = asyncio.get_running_loop().time() + self._seconds if self._seconds else None
+        while True:
+            lease = self._make_lease()
+            try:
+                await lease._start()
+                fence = await self._run_recipe(lease, deadline)
+                if not lease.is_valid:
+                    raise lease._error()
+            except BaseException as error:
+                await lease._end()
+                if isinstance(error, OutcomeUnknown):
+                    raise Unavailable(f"{lease._name} was not acquired ({error.why}): try again") from None
+                if not isinstance(error, LeaseLost):
+                    raise
+            else:
+                held = self._holders[owner] = Held(lease, fence)
+                return held
+
+    async def _release(self, owner: object, error: BaseException | None) -> None:
+        """Release the acquisition of `owner`. If there is only one, any task or thread may release it."""
+        held = self._holders.popitem()[1] if len(self._holders) == 1 else self._holders.pop(owner)
+        await held.lease.__aexit__(None, error, None)
+
+    async def _run_recipe(self, lease: Lease, deadline: float | None) -> Condition:
+        """Execute the steps of an acquisition, and return the fence. Raises NotAcquired at `deadline`."""
+        topology = await lease._connect()
+        steps = self._recipe.acquire(lease.id, self._value, waits=self._seconds != 0)
+        positions: dict[Shard, Position] = {}
+        result: Any = None
+        while True:
+            try:
+                step = steps.send(result)
+            except StopIteration as end:
+                if isinstance(end.value, Condition):
+                    return end.value
+                break
+            if isinstance(step, Read):
+                result, positions = await _read(topology, step)
+            elif isinstance(step, Wait):
+                if not await _wait(topology, step, positions, lease, deadline):
+                    break
+            else:
+                for operation in step.operations:
+                    if isinstance(operation, Store):
+                        await lease._cover(operation.key)
+                result = await self._write(step)
+        raise NotAcquired(f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer")
+
+
+async def _read(topology: Topology, span: Span) -> tuple[dict[bytes, WholeItem], dict[Shard, Position]]:
+    """Return the items of `span`, and the positions from which a watch sees every later change."""
+    items: dict[bytes, WholeItem] = {}
+
+    async def read(shard: Shard) -> Position:
+        pages = [await topology.ask(shard, Select(*span))]
+        while pages[-1].cursor is not None:
+            pages.append(await topology.ask(shard, Select(pages[-1].cursor, span[1])))
+        items.update(item for page in pages for item in page.items)
+        return position_after(shard, pages[0], initial=False)
+
+    return items, await topology.each(read, span)
+
+
+async def _wait(
+    topology: Topology, span: Span, positions: dict[Shard, Position], lease: Lease, deadline: float | None
+) -> bool:
+    """Wait for a change of `span` after `positions`. Return False at `deadline`; raise LeaseLost if `lease` ends."""
+    watch = Watch(lease._connect, span)
+    watch._follow(topology, positions)
+    try:
+        with suppress(Compacted):
+            async with watch, asyncio.timeout_at(deadline):
+                while watch._take() is None:
+                    if not lease.is_valid:
+                        raise lease._error()
+                    await watch._advance()
+    except TimeoutError:
+        return False
+    return True

@@ -1,0 +1,98 @@
+"""Requests that are addressed to shards instead of keys. A cluster without shards appears as one shard."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._client.arguments import Result
+from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.polls import Polls
+from aegis_replication._client.sharding.layouts import Layout, Layouts
+from aegis_replication._core.watch.cursors import Span
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine.coordination import ANY_OWNER
+from aegis_replication.state_machine.message import Message
+
+ALL_KEYS: Final[Span] = (b"", None)
+
+_UNSHARDED: Final = ShardMap("range", [Shard(DATA_GROUP)])
+
+
+class Topology:
+    """A client's groups, for one operation. `name` is used in errors, and each request may take `seconds`."""
+
+    def __init__(self, exchange: Exchange, polls: Polls, groups: Group | Layouts, name: str, seconds: float) -> None:
+        self.exchange, self.polls, self._groups = exchange, polls, groups
+        self.name, self.seconds = name, seconds
+
+    @property
+    def layout(self) -> Layout:
+        """The newest known layout."""
+        groups = self._groups
+        return groups.newest() if isinstance(groups, Layouts) else Layout(_UNSHARDED, {DATA_GROUP: groups})
+
+    def shards(self, span: Span = ALL_KEYS) -> list[Shard]:
+        """Return the shards that may hold keys of `span`."""
+        layout = self.layout
+        return [layout.map[each] for each in layout.ids_of_range(*span)]
+
+    def group(self, shard: Shard) -> Group:
+        """Return the group of `shard`. Raises ShardSplit if the shard is known to have split."""
+        self.exchange.check_usable()
+        layout = self.layout
+        if layout.map[shard.id].generation != shard.generation:
+            raise ShardSplit(self.name, shard.id)
+        return layout.groups[shard.id]
+
+    async def parts(self, shard: Shard, span: Span = ALL_KEYS) -> list[Shard]:
+        """Return the shards into which `shard` has split, if they may hold keys of `span`."""
+        assert isinstance(self._groups, Layouts), "a cluster without shards has split"
+        deadline = self.exchange.loop.time() + self.seconds
+        layout = await self._groups.after_split(shard.id, shard.generation, self.name, deadline)
+        wanted = set(layout.ids_of_range(*span))
+        return [part for part in layout.map.shards_within(shard) if part.id in wanted]
+
+    async def each(
+        self, work: Callable[[Shard], Awaitable[Result]], span: Span = ALL_KEYS, shards: Iterable[Shard] | None = None
+    ) -> dict[Shard, Result]:
+        """Run `work` concurrently for `shards`, by default those of `span`. After a split, run it for the parts."""
+
+        async def run(shard: Shard) -> dict[Shard, Result]:
+            try:
+                return {shard: await work(shard)}
+            except ShardSplit:
+                return await self.each(work, span, await self.parts(shard, span))
+
+        chosen = self.shards(span) if shards is None else [*shards]
+        if len(chosen) == 1:
+            return await run(chosen[0])
+        results: dict[Shard, Result] = {}
+        for outcome in await asyncio.gather(*map(run, chosen), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            results |= outcome
+        return results
+
+    async def ask(self, shard: Shard, query: Message) -> Any:
+        """Return the result of a linearizable query."""
+        return type(query).decode_result(await self.group(shard).ask(query, READINGS[QUORUM], self.seconds, self.name))
+
+    async def write(self, shard: Shard, command: Message) -> Any:
+        """Return the result of a command without keys."""
+        call = self.group(shard).lease_writer.write(command, self.seconds, self.name)
+        return type(command).decode_result(await call.future)
+
+    async def as_owner(self, send: Callable[[bytes], Awaitable[Result]]) -> Result:
+        """Return `send(owner)` for the owner of this user's leases, which the first denial reveals."""
+        try:
+            return await send(self.exchange.session_prefix or ANY_OWNER)
+        except ForeignSession as error:
+            self.exchange.session_prefix = error.prefix
+            return await send(error.prefix)
+
+
+Connect = Callable[[], Awaitable[Topology]]

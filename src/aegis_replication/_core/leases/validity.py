@@ -1,0 +1,52 @@
+"""How long a client may trust a lease, and when it renews it."""
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication.shard.map import Shard
+
+RENEWALS_PER_TTL: Final = 3
+
+
+class Validity:
+    """The acknowledged grants and renewals of one lease, in each shard that has it.
+
+    Trust counts from when a request was first sent, because the shard may have applied it at any later time.
+    """
+
+    __slots__ = ("_sent_ms", "interval_ms", "is_ended", "ttl_ms")
+
+    def __init__(self, ttl_ms: int) -> None:
+        self.ttl_ms, self.interval_ms = ttl_ms, ttl_ms / RENEWALS_PER_TTL
+        self.is_ended = False
+        self._sent_ms: dict[Shard, float] = {}
+
+    @property
+    def until_ms(self) -> float:
+        """The time at which trust ends without further renewals; infinite before the first grant."""
+        return min(self._sent_ms.values(), default=inf) + self.ttl_ms * SAFE_PART
+
+    def is_valid(self, now_ms: float) -> bool:
+        """Return whether the lease can be trusted. Once false, the result stays false."""
+        if now_ms >= self.until_ms:
+            self.is_ended = True
+        return not self.is_ended
+
+    def covers(self, token: bytes) -> bool:
+        """Return whether the lease was granted for `token`. A second grant could hide the loss of its keys."""
+        return any(each.start <= token and (each.end is None or token < each.end) for each in self._sent_ms)
+
+    def due_ms(self, shard: Shard) -> float:
+        """Return the time of the next renewal in `shard`."""
+        return self._sent_ms[shard] + self.interval_ms
+
+    def on_acknowledged(self, shard: Shard, sent_ms: float, now_ms: float) -> None:
+        """Record a successful grant or renewal. A late acknowledgement doesn't revive the lease."""
+        self.is_valid(now_ms)
+        self._sent_ms[shard] = sent_ms
+
+    def on_split(self, shard: Shard, parts: Iterable[Shard]) -> None:
+        """Replace `shard` by its parts, each of which has inherited the lease."""
+        self._sent_ms.update(dict.fromkeys(parts, self._sent_ms.pop(shard)))

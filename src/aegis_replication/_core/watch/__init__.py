@@ -1,0 +1,1 @@
+"""The client side of a watch without I/O: cursors, and the paging through one shard."""

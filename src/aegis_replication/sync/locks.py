@@ -1,0 +1,93 @@
+"""Blocking leases, locks and elections. A background thread renews them, and a loss can't interrupt their block."""
+
+import os
+import threading
+from collections.abc import Iterator
+from typing import Self
+
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.arguments import Text
+from aegis_replication._client.leases import lease
+from aegis_replication._client.locks import election, lock
+from aegis_replication._client.locks.election import Leader
+from aegis_replication.sync._twin import Twin
+
+
+class Lease(Twin[lease.Lease]):
+    """A lease that is renewed during its block and revoked at the end. Create one with `db.lease()`.
+
+    If the lease is lost, the event `lost` is set, and leaving the block raises LeaseLost.
+    """
+
+    def __init__(self, inner: lease.Lease, thread: LoopThread) -> None:
+        super().__init__(inner, thread)
+        self.id, self.ttl, self.lost = inner.id, inner.ttl, threading.Event()
+        inner._on_lost = self.lost.set
+        if inner.lost.is_set():
+            self.lost.set()
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lease can still be trusted. It is false in a forked child."""
+        return self.remaining > 0
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the lease can be trusted without another renewal."""
+        return self._thread.call_function(lambda: self._inner.remaining) if self._process == os.getpid() else 0.0
+
+    def __enter__(self) -> Self:
+        self._thread.call(self._inner._start())
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._close(self._inner.__aexit__(kind, error, traceback))
+
+    async def _cover(self, key: bytes) -> None:
+        """Grant the lease in the shard of `key`. A write calls this on the event loop."""
+        await self._inner._cover(key)
+
+
+class Held:
+    """An acquired lock, semaphore slot or leadership, with its fencing `token`, its `lease` and the event `lost`."""
+
+    def __init__(self, inner: lock.Held, thread: LoopThread) -> None:
+        self.lease = Lease(inner.lease, thread)
+        self.key, self.token, self.lost = inner.key, inner.token, self.lease.lost
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the holder's lease can still be trusted. Only a fence protects a write against a later pause."""
+        return self.lease.is_valid
+
+
+class Lock(Twin[lock.Lock]):
+    """A context manager that acquires a lock or a semaphore slot, and returns a Held. Threads may share it."""
+
+    def __enter__(self) -> Held:
+        return Held(self._thread.call(self._inner._acquire(threading.current_thread())), self._thread)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._thread.call_close(self._inner._release(threading.current_thread(), error))
+
+
+class Election(Twin[election.Election]):
+    """An election among the clients that use the same name. Create one with `db.election()`."""
+
+    def campaign(self, value: Text, *, ttl: float | None = None, timeout: float | None = None) -> Lock:
+        """Return a context manager that waits for the leadership, publishes `value`, and resigns at its end."""
+        return Lock(self._inner.campaign(value, ttl=ttl, timeout=timeout), self._thread)
+
+    def leader(self, *, timeout: float | None = None) -> Leader | None:
+        """Return the current leader, or None if there is none."""
+        return self._thread.call(self._inner.leader(timeout=timeout))
+
+    def observe(self) -> Iterator[Leader | None]:
+        """Yield the current leader, and then each change. None means that there is no leader."""
+        leaders = self._inner.observe()
+
+        async def following() -> Leader | None:
+            return await anext(leaders)
+
+        while True:
+            yield self._thread.call(following())

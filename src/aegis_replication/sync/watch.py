@@ -1,0 +1,92 @@
+"""Blocking watches and mirrors."""
+
+import os
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Any, Self
+
+from aegis_replication._base.forks import belongs_to_parent
+from aegis_replication._client.arguments import Text
+from aegis_replication._client.watch import mirror, stream
+from aegis_replication._core.watch.feed import Change
+from aegis_replication.sync._twin import Twin
+
+
+class Watch(Twin[stream.Watch]):
+    """An iterator over the changes of a range of keys, for one thread at a time. Create one with `db.watch()`."""
+
+    @property
+    def cursor(self) -> str:
+        """The value of `since=` that resumes after the delivered changes."""
+        return self._inner.cursor
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether the watch has started, and all initial keys have been delivered."""
+        return self._inner.is_synced
+
+    def close(self) -> None:
+        """Stop polling, and end the iteration. Any thread may call this method."""
+        self._close(self._inner.close())
+
+    def __enter__(self) -> Self:
+        self._thread.call(self._inner.__aenter__())
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        while (change := self._inner._take()) is None:
+            if self._inner._is_closed:
+                raise StopIteration
+            self._thread.call(self._inner._advance())
+        return change
+
+
+class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
+    """A read-only mapping from whole keys to values. Create one with `db.mirror()`.
+
+    A background thread updates the mapping, so use `items()` for a consistent copy.
+    """
+
+    @property
+    def is_current(self) -> bool:
+        """False while the cluster is unreachable or the keys are being reloaded, and after the block."""
+        return self._process == os.getpid() and self._inner.is_current
+
+    def changed(self, *, timeout: float | None = None) -> bool:
+        """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
+        return self._thread.call(self._own().changed(timeout=timeout))
+
+    def items(self) -> ItemsView[bytes, bytes]:
+        """Return a copy of the keys and values, in key order."""
+        return self._thread.call_function(self._own().items)
+
+    def values(self) -> ValuesView[bytes]:
+        """Return a copy of the values, in key order."""
+        return self._thread.call_function(self._own().values)
+
+    def __getitem__(self, key: Text) -> bytes:
+        return self._own()[key]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._own())
+
+    def __len__(self) -> int:
+        return len(self._own())
+
+    def __enter__(self) -> Self:
+        self._thread.call(self._own().__aenter__())
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._close(self._inner.__aexit__())
+
+    def _own(self) -> mirror.Mirror:
+        """Return the async mirror. Raises InvalidArgument in a forked child, where nothing updates it."""
+        if self._process != os.getpid():
+            raise belongs_to_parent(self._process)
+        return self._inner
