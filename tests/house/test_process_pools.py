@@ -12,6 +12,7 @@ from aegis_replication.crdt import BoundedCounter
 from aegis_replication.partition import HashStrategy, RangeStrategy, TimeStrategy
 
 MADE = [
+    errors.Compacted("too old", 7),
     errors.ActorReused("a", 3, "two writes"),
     errors.ClockSkewError("node 'a'", 300, 250),
     errors.CommandFailed("ValueError", "no"),

@@ -17,6 +17,7 @@ from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
+from aegis_replication._client.leases.requests import wait_expired
 from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
@@ -34,8 +35,9 @@ from aegis_replication._server.offline.restoring import restore as restore_backu
 from aegis_replication._server.opening import ConfigLike, embedded_node
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import shard_arguments
-from aegis_replication.errors import ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
+from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.storage.directory import has_identity, read_identity
 from aegis_replication.storage.files import RealFiles
@@ -268,10 +270,27 @@ class Database(Client):
             if self._loop is not loop or self._ended.done():
                 self._loop, self._ended = loop, loop.create_future()
             await self._start_node()
+            await self._expire_overdue()
             self._refuse(None)
             if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
                 self._fail(failure)
         return self
+
+    async def _expire_overdue(self) -> None:
+        """If the node is the only voter, wait until the keys that expired meanwhile are deleted."""
+        member = self._member
+        if member.raft.peers or not member.is_running:
+            return
+        replicas = [each for each in [*member.node.engine.replicas.values()] if key_value_of(each.machine) is not None]
+        if not replicas or any(set(each.raft.configuration.voters) != {member.id} for each in replicas):
+            return
+        try:
+            with contextlib.suppress(AegisError):  # the caller's first request reports a node that can't serve
+                async with Client(LocalDialer(member.local_ports), [member.id], timeout=self.timeout) as client:
+                    await wait_expired(await client._topology("open"))
+        except BaseException:
+            await uninterrupted(self._stop_node())
+            raise
 
     async def _start_node(self) -> None:
         """Start the node, on its own thread if it has one."""

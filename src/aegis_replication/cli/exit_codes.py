@@ -5,9 +5,12 @@ from typing import Final
 from aegis_replication.errors import (
     AegisError,
     ChangeRefused,
+    Compacted,
     ConfigError,
     DeadlineExceeded,
     InvalidArgument,
+    LeaseLost,
+    NotAcquired,
     NotEverywhere,
     OutcomeUnknown,
     PermissionDenied,
@@ -51,6 +54,9 @@ class Unhealthy(AegisError):
 _CODES: Final = (
     (NotFound, NOT_FOUND),
     (Conflict, CONFLICT),
+    (Compacted, CONFLICT),
+    (LeaseLost, CONFLICT),
+    (NotAcquired, CONFLICT),
     (UnknownMember, NOT_FOUND),
     (ChangeRefused, CONFLICT),
     (Unauthenticated, NOT_ALLOWED),

@@ -9,6 +9,7 @@ from cyclopts import App, Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
+from aegis_replication.cli.leases import lease_id
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import Format, examples
 from aegis_replication.cli.output import (
@@ -64,6 +65,8 @@ def put(
     /,
     *,
     file: File = None,
+    ttl: float | None = None,
+    lease: str | None = None,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -77,9 +80,16 @@ def put(
         The new value.
     file
         Take the value from this file instead (- for standard input), byte for byte.
+    ttl
+        Delete the key after this many seconds.
+    lease
+        Delete the key when the lease with this id ends.
     """
+    id = None if lease is None else lease_id(lease)
     new = _value(value, file)
-    version = _with_client(options, lambda db: db.put(os.fsencode(key), new, consistency=consistency))
+    version = _with_client(
+        options, lambda db: db.put(os.fsencode(key), new, ttl=ttl, lease=id, consistency=consistency)
+    )
     _print_done({"key": key, "version": version}, options)
 
 
@@ -296,6 +306,40 @@ def list_(
         last = os.fsdecode(items[-1].key)
         joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
         say(f"aegis: there is more: --after{joint}{as_word(last)}, or a higher --limit")
+
+
+@app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
+def watch(
+    prefix: str = "",
+    /,
+    *,
+    initial: Annotated[bool, Parameter(negative=())] = False,
+    since: str | None = None,
+    options: ClientOptions = CLIENT_OPTIONS,
+) -> None:
+    """Print each change on a line until interrupted. If the history no longer has the next one, exit with code 5.
+
+    Parameters
+    ----------
+    prefix
+        Only keys with this prefix.
+    initial
+        Print the existing keys first.
+    since
+        Resume after the change with this cursor, as -o jsonl shows it.
+    """
+
+    async def follow(db: Client) -> None:
+        async with db.watch(prefix=os.fsencode(prefix) or None, initial=initial, since=since) as changes:
+            async for change in changes:
+                if options.output == "table":
+                    parts = [shown(each, VALUE_BYTES_MAX) for each in (change.key, change.value) if each is not None]
+                    print_bytes("\t".join([change.kind, *parts]).encode())
+                else:
+                    line = {"kind": change.kind, **_line(change.key, change.value, change.version)}
+                    print_record({**line, "revision": change.revision, "cursor": change.cursor}, "jsonl")
+
+    _with_client(options, follow)
 
 
 def _delete_prefix(prefix: str, consistency: WriteLevel, options: ClientOptions) -> int:

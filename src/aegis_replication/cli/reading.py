@@ -16,7 +16,7 @@ from aegis_replication.errors import AegisError
 FORMS: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}
 """The file format for each extension."""
 
-_FIELDS: Final = ("key", "key_base64", "value", "value_base64")
+_FIELDS: Final = ("key", "key_base64", "value", "value_base64", "expires_ms")
 _DELIMITERS: Final = ",;\t|"
 # As csv.reader takes them. The latter half is for files with a blank between a delimiter and a quotation mark.
 _STYLES: Final = [
@@ -48,6 +48,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     value: bytes
     read_bytes: int  # of the file so far
+    expires_ms: int = 0  # Unix time; 0: never
 
 
 def read_lines(
@@ -91,7 +92,7 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell
         key, value = (
             _content(field, given.get(field), given.get(f"{field}_base64"), where) for field in ("key", "value")
         )
-        yield Line(number, key, value, read_bytes)
+        yield Line(number, key, value, read_bytes, _expiry(given, where))
 
 
 def _json_hint(text: str) -> str:
@@ -139,7 +140,13 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
             padded.clear()
         key, value = _cell("key", given), _cell("value", given)
         if any(map(str.strip, filter(None, key))):
-            yield Line(number, _content("key", *key, where), _content("value", *value, where), read_bytes)
+            yield Line(
+                number,
+                _content("key", *key, where),
+                _content("value", *value, where),
+                read_bytes,
+                _expiry(given, where),
+            )
         elif any(value):
             shown = shortened(value[0] or value[1])
             raise BadLine(f"{where}: no key beside the value {shown}: give it one, or remove the line")
@@ -257,6 +264,14 @@ def _left_out(where: str, names: Sequence[str]) -> str:
     shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
     return f"aegis: {where}: not imported: {shown}{more}; only a key and its value are"
+
+
+def _expiry(given: dict[str, Any], where: str) -> int:
+    """Return the field `expires_ms`, or 0 if it is missing or empty."""
+    text = str(given.get("expires_ms") or "").strip()
+    if text and not re.fullmatch(r"0|[0-9]{12,14}", text):
+        raise BadLine(f"{where}: expires_ms is {shortened(text)}: give Unix time in milliseconds, or leave it out")
+    return int(text or 0)
 
 
 def _content(field: str, text: Any, encoded: Any, where: str) -> bytes:

@@ -12,6 +12,7 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication._client.client import Client
+from aegis_replication._client.leases.requests import scan_unleased
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
@@ -150,7 +151,8 @@ class _Import:
             try:
                 if earlier is not None:  # of two lines with one key the later one counts
                     await earlier.wait()
-                await database.put(line.key, line.value)
+                ttl = max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
+                await database.put(line.key, line.value, ttl=ttl)
             except InvalidArgument as error:
                 self._bad[line.number] = BadLine(f"{self._name}: line {line.number}: {error}")
                 self._lines.stop()
@@ -189,6 +191,7 @@ def export_file(
     """Write every key and value as JSON lines that `aegis import` reads back.
 
     Each page of keys is read linearizably, but the export is not a snapshot: it may miss concurrent writes.
+    Keys with a ttl get the field expires_ms, which `aegis import` honors. Keys with a lease are left out.
 
     Parameters
     ----------
@@ -222,8 +225,12 @@ async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) 
 
     async with target.connect() as database:
         shown.begin("exporting", await database.count(prefix=chosen))
-        async for item in database.scan(prefix=chosen):
-            lines += encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value)}) + b"\n"
+        topology = await database._topology("export")
+        async for item, expires_ms in scan_unleased(topology, chosen, database.scan(prefix=chosen)):
+            expiry = {"expires_ms": expires_ms} if expires_ms else {}
+            lines += (
+                encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value), **expiry}) + b"\n"
+            )
             if len(lines) >= _WRITE_BYTES:
                 await flush()
             count += 1

@@ -151,16 +151,28 @@ class Transaction:
         """
         return self._thread.call(self._inner.get_many(keys))
 
-    def put(self, key: Text, value: Text) -> None:
-        """Set `key` to `value` when the transaction commits."""
-        self._thread.call(self._inner.put(key, value))
+    def put(self, key: Text, value: Text, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+        """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
+        self._thread.call(self._inner.put(key, value, ttl=ttl, lease=lease))
+
+    def fence(self, held: Fence) -> Self:
+        """Commit writes only if the lock `held` is still held. Otherwise the commit raises LeaseLost."""
+        self._inner.fence(held)
+        return self
 
     def delete(self, key: Text) -> None:
         """Remove `key` when the transaction commits."""
         self._thread.call(self._inner.delete(key))
 
     def cas(
-        self, key: Text, new: Text | None, *, expect: Text | None = None, expect_version: int | None = None
+        self,
+        key: Text,
+        new: Text | None,
+        *,
+        expect: Text | None = None,
+        expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
 
@@ -168,7 +180,9 @@ class Transaction:
         must hold; if neither is, it raises InvalidArgument. Returns whether the key is going to be set; the transaction
         goes on in either case.
         """
-        return self._thread.call(self._inner.cas(key, new, expect=expect, expect_version=expect_version))
+        return self._thread.call(
+            self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
+        )
 
     def increment(self, key: Text, by: int = 1) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.

@@ -2,12 +2,17 @@
 
 import asyncio
 import secrets
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from math import inf
 from typing import Final
 
+from aegis_replication._client.arguments import key_range
 from aegis_replication._client.sharding.topology import Topology
+from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine._tracking.items import OVERDUE_MS
+from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.coordination import (
     Grant,
     LeasePage,
@@ -56,6 +61,7 @@ async def time_to_live(topology: Topology, key: bytes) -> float | None:
     span = key, key + b"\0"
 
     async def read(shard: Shard) -> float | None:
+        """Return the time that the key has left in one shard."""
         found: Selection = await topology.ask(shard, Select(*span))
         if not found.items:
             return None
@@ -69,11 +75,37 @@ async def time_to_live(topology: Topology, key: bytes) -> float | None:
     return next((left for left in (await topology.each(read, span)).values() if left is not None), None)
 
 
+async def scan_unleased(
+    topology: Topology, prefix: bytes | None, plain: AsyncIterator[KeyValue]
+) -> AsyncIterator[tuple[KeyValue, int]]:
+    """Yield the keys of `prefix` that have no lease, in order, each with its `expires_ms`.
+
+    If no shard tracks expiry, the scan `plain` is used, so that tracking stays off.
+    """
+    start, end = key_range(prefix, None, None)
+    try:
+        reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()), (start, end))
+    except (InvalidCommand, PermissionDenied):  # older nodes don't know the query
+        reports = {}
+    if not any(report.header.history_id for report in reports.values()):
+        async for each in plain:
+            yield each, 0
+        return
+    cursor: bytes | None = start
+    while cursor is not None:
+        pages = (await topology.each(partial(topology.ask, query=Select(cursor, end)), (cursor, end))).values()
+        cursor = min((page.cursor for page in pages if page.cursor is not None), default=None)
+        for key, item in sorted(pair for page in pages for pair in page.items):
+            if (cursor is None or key < cursor) and not item.lease and item.expires_ms != OVERDUE_MS:
+                yield KeyValue(key, item.value, item.version), item.expires_ms
+
+
 async def wait_expired(topology: Topology) -> None:
     """Wait until the keys that are overdue now have been deleted, or expiry has stalled for a request's timeout."""
     now = topology.exchange.loop.time
 
     async def wait(shard: Shard) -> None:
+        """Wait for the overdue keys of one shard."""
         report = await topology.ask(shard, TrackingStats())
         began_ms, progress_at = report.header.now_ms, now()
         while 0 < report.next_expiry_ms <= began_ms and now() < progress_at + topology.seconds:

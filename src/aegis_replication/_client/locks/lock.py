@@ -117,6 +117,7 @@ async def _read(topology: Topology, span: Span) -> tuple[dict[bytes, WholeItem],
     items: dict[bytes, WholeItem] = {}
 
     async def read(shard: Shard) -> Position:
+        """Collect the items of one shard, and return its position."""
         pages = [await topology.ask(shard, Select(*span))]
         while pages[-1].cursor is not None:
             pages.append(await topology.ask(shard, Select(pages[-1].cursor, span[1])))

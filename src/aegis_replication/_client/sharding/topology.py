@@ -62,6 +62,7 @@ class Topology:
         """Run `work` concurrently for `shards`, by default those of `span`. After a split, run it for the parts."""
 
         async def run(shard: Shard) -> dict[Shard, Result]:
+            """Return the result for one shard, or for each of its parts."""
             try:
                 return {shard: await work(shard)}
             except ShardSplit:

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, value_bytes, whole
+from aegis_replication._client.guards import Fence, Guards, LeaseLike
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.enlistment import Enlistment
@@ -83,7 +84,9 @@ class Transaction:
     __slots__ = (
         "_deadline",
         "_enlistment",
+        "_expiring",
         "_get_many",
+        "_guards",
         "_log_keys",
         "_random",
         "_read",
@@ -114,6 +117,8 @@ class Transaction:
     def _begin(self) -> None:
         """Forget all reads and writes: the transaction begins, or runs again."""
         self._state = TransactionState.PREPARING
+        self._guards = Guards()
+        self._expiring: dict[bytes, Operation] = {}  # the written keys that have a ttl or a lease
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
         # The new value of each key that is to be written; None: it is to be removed.
@@ -165,16 +170,29 @@ class Transaction:
 
     # --- writes ---
 
-    async def put(self, key: Text, value: Text) -> None:
-        """Set `key` to `value` when the transaction commits."""
-        self._write(text_key(key), value_bytes(value))
+    async def put(self, key: Text, value: Text, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+        """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
+        self._write(text_key(key), value_bytes(value), ttl, lease)
+
+    def fence(self, held: Fence) -> Self:
+        """Commit writes only if the lock `held` is still held. Otherwise the commit raises LeaseLost."""
+        self._require_open()
+        self._guards.fence(held)
+        return self
 
     async def delete(self, key: Text) -> None:
         """Remove `key` when the transaction commits."""
         self._write(text_key(key), None)
 
     async def cas(
-        self, key: Text, new: Text | None, *, expect: Text | None = None, expect_version: int | None = None
+        self,
+        key: Text,
+        new: Text | None,
+        *,
+        expect: Text | None = None,
+        expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
 
@@ -193,7 +211,7 @@ class Transaction:
             return False
         if expect_version is not None and whole("expect_version", expect_version) != version:
             return False
-        self._write(name, value)
+        self._write(name, value, ttl, lease)
         return True
 
     async def increment(self, key: Text, by: int = 1) -> int:
@@ -210,11 +228,17 @@ class Transaction:
         self._write(name, b"%d" % total)
         return total
 
-    def _write(self, name: bytes, value: bytes | None) -> None:
+    def _write(
+        self, name: bytes, value: bytes | None, ttl: float | None = None, lease: LeaseLike | None = None
+    ) -> None:
         """Keep a write until the commit; None removes the key."""
         self._require_open()
         if name not in self._written:
             self._require_capacity(1)
+        if value is not None and (ttl is not None or lease is not None):
+            self._expiring[name] = self._guards.put(name, value, ttl, lease)
+        else:
+            self._expiring.pop(name, None)
         self._written[name] = value
 
     # --- commit and rollback ---
@@ -264,11 +288,14 @@ class Transaction:
                 "again, or give it a longer timeout"
             )
         operations: list[Operation] = [
-            Delete(name) if value is None else Put(name, value) for name, value in self._written.items()
+            Delete(name) if value is None else self._expiring.get(name) or Put(name, value)
+            for name, value in self._written.items()
         ]
         conditions = [
             Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
         ]
+        conditions += self._guards.fences
+        await self._guards.prepare()
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
@@ -279,6 +306,7 @@ class Transaction:
             raise _too_large(error, "a transaction") from None
         if not result:
             assert result.failed is not None, "a batch that was not carried out names no condition"
+            self._guards.check((command.conditions + command.operations)[result.failed])
             raise Conflict(conditions[result.failed].key)
 
     async def rollback(self) -> None:

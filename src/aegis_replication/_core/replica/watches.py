@@ -59,6 +59,8 @@ class Watches:
             return result
         if state and type(result) is ChangePage and not result.changes and result.next_revision > self.machine.revision:
             query = _CHANGES.decode(body.removeprefix(IGNORING_LOCKS))
+            if query.wait_ms and replica.raft.leader is None:  # after an empty page, the client would poll in a loop
+                return Failure(wire.NOT_LEADER, replica.leader_hint())
             if query.wait_ms:
                 is_parked = self.polls.park(caller, query, state.history, self.machine.revision, replica.now_ms)
                 return PARKED if is_parked else _TOO_MANY

@@ -1,0 +1,164 @@
+"""The commands of `aegis lease` and `aegis history`."""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from cyclopts import App
+
+from aegis_replication._client.arguments import Result
+from aegis_replication._client.guards import ttl_ms_of
+from aegis_replication._client.leases import requests
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._core.leases.validity import RENEWALS_PER_TTL
+from aegis_replication.cli.exit_codes import NotFound
+from aegis_replication.cli.loops import run
+from aegis_replication.cli.options import examples
+from aegis_replication.cli.output import print_bytes, print_record, print_rows
+from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
+from aegis_replication.errors import InvalidArgument, LeaseLost
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
+
+app = App(name="lease", help="Grant, renew, revoke and list leases.", help_epilogue=examples("aegis lease list"))
+history_app = App(name="history", help="Manage the history of changes.", help_epilogue=examples("aegis history show"))
+
+
+@app.command(help_epilogue=examples("aegis lease grant --ttl 60"))
+def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Create a lease in every shard, and print its id.
+
+    Parameters
+    ----------
+    ttl
+        Seconds until the lease expires unless it is renewed.
+    """
+    id, ttl_ms = requests.new_lease_id(), ttl_ms_of(ttl, LEASE_TTL_MS_MIN)
+    _in_shards(options, lambda topology, shard: requests.grant(topology, shard, id, ttl_ms))
+    if options.output == "table":
+        print_bytes(b"%016x" % id)
+    else:
+        print_record({"id": f"{id:016x}", "ttl": ttl}, options.output)
+
+
+@app.command(help_epilogue=examples("aegis lease keep 1f0c5e7a9b3d2468"))
+def keep(id: str, /, *, target: Target = TARGET) -> None:
+    """Renew a lease until interrupted. If the lease has ended, the exit code is 5.
+
+    Parameters
+    ----------
+    id
+        The id that `aegis lease grant` printed.
+    """
+    number = lease_id(id)
+
+    async def renew() -> None:
+        async with target.connect() as db:
+            topology = await db._topology("renew lease")
+            while True:
+                [ttl_ms] = min((await topology.each(lambda at: requests.renew(topology, at, number))).values())
+                if not ttl_ms:
+                    break
+                await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)
+        raise LeaseLost(f"lease {id} has expired or was revoked: grant a new one")
+
+    run(renew())
+
+
+@app.command(help_epilogue=examples("aegis lease revoke 1f0c5e7a9b3d2468"))
+def revoke(id: str, /, *, target: Target = TARGET) -> None:
+    """End a lease and delete its keys. If there is no such lease, the exit code is 4.
+
+    Parameters
+    ----------
+    id
+        The id of the lease.
+    """
+    number = lease_id(id)
+    if not any(_in_shards(target, lambda topology, shard: requests.revoke(topology, number, [shard])).values()):
+        raise NotFound(f"there is no lease {id}: see `aegis lease list`")
+
+
+@app.command(name="list", help_epilogue=examples("aegis lease list"))
+def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """List your leases with their remaining seconds. Admins see all leases."""
+    rows: dict[int, dict[str, Any]] = {}
+
+    async def read(topology: Topology, shard: Shard) -> None:
+        first: int | None = 1
+        while first is not None:
+            page = await requests.lease_page(topology, shard, first)
+            for each in page.leases:
+                left = max(each.deadline_ms - page.header.lease_clock_ms, 0) / 1000
+                if each.id not in rows or left < rows[each.id]["remaining"]:
+                    rows[each.id] = {"id": f"{each.id:016x}", "ttl": each.ttl_ms / 1000, "remaining": left}
+            first = page.cursor
+
+    _in_shards(options, read)
+    print_rows([rows[id] for id in sorted(rows)], options.output, columns=["id", "ttl", "remaining"])
+
+
+@history_app.command(help_epilogue=examples("aegis history show"))
+def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Show the size and limits of each shard's history, which is complete above the revision `floor`."""
+    rows = [
+        {"shard": shard.id, "revision": report.header.revision, "floor": report.header.floor}
+        | {name: getattr(report, name) for name in ("rows", "rows_max", "size_bytes", "bytes_max")}
+        for shard, report in _in_shards(options, lambda topology, at: topology.ask(at, TrackingStats())).items()
+    ]
+    print_rows(rows, options.output, columns=[*rows[0]])
+
+
+@history_app.command(help_epilogue=examples("aegis history limit --rows 500000"))
+def limit(*, rows: int = 0, bytes: int = 0, target: Target = TARGET) -> None:
+    """Set the limits of each shard's history.
+
+    Parameters
+    ----------
+    rows
+        The maximum number of changes; 0 keeps the current limit.
+    bytes
+        Their maximum size; 0 keeps the current limit.
+    """
+    if not (rows or bytes):
+        raise InvalidArgument("no limit is given: give --rows or --bytes, above 0")
+    _in_shards(target, lambda topology, shard: topology.write(shard, LimitHistory(rows, bytes)))
+
+
+@history_app.command(help_epilogue=examples("aegis history compact"))
+def compact(revision: int | None = None, /, *, target: Target = TARGET) -> None:
+    """Discard past changes, including deleted values. Watches that still need them fail.
+
+    Parameters
+    ----------
+    revision
+        The last revision to discard, in a cluster without shards. Default: the current one.
+    """
+
+    async def discard(topology: Topology, shard: Shard) -> None:
+        if revision is not None and len(topology.layout.map) > 1:
+            raise InvalidArgument("each shard has its own revisions: leave out REVISION")
+        header = (await topology.ask(shard, TrackingStats())).header
+        if header.history_id:
+            await topology.write(shard, Compact(header.revision if revision is None else revision))
+
+    _in_shards(target, discard)
+
+
+def lease_id(text: str) -> int:
+    """Return the lease id that `text` spells in hexadecimal. Raises InvalidArgument."""
+    if not re.fullmatch(r"[0-9a-fA-F]{1,16}", text) or not int(text, 16):
+        raise InvalidArgument(f"{text!r} is not a lease id: give the 16 hex digits from `aegis lease grant`")
+    return int(text, 16)
+
+
+def _in_shards(target: Target, work: Callable[[Topology, Shard], Awaitable[Result]]) -> dict[Shard, Result]:
+    """Connect, and return the result of `work` for each shard."""
+
+    async def main() -> dict[Shard, Result]:
+        async with target.connect() as db:
+            topology = await db._topology("the request")
+            return await topology.each(lambda shard: work(topology, shard))
+
+    return run(main())

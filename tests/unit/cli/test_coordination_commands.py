@@ -1,0 +1,44 @@
+"""Locks, leases and expiry work from the command line and through the blocking API."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aegis_replication import sync
+
+
+def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sync.Client) -> None:
+    with served.lock("job") as held:
+        assert aegis("lock", "job", "--wait", "0", "--", "true").code == 5
+
+    ran = aegis("lock", "job", "--", "sh", "-c", "echo $AEGIS_FENCING_TOKEN; exit 9")
+
+    assert (ran.code, int(ran.out) > held.token) == (9, True)
+    with pytest.raises(sync.LeaseLost), served.transaction() as tx:
+        tx.fence(held).put("k", "late")
+
+
+def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
+    lease, file = aegis("lease", "grant", "--ttl", "9999").out.strip(), str(tmp_path / "all.jsonl")
+    assert aegis("kv", "put", "leased", "1", "--lease", lease).code == 0
+    with served.watch("timed") as changes, served.transaction() as tx:
+        tx.put("timed", "1", ttl=1e5)
+    assert lease in aegis("lease", "list").out
+
+    for words in (("export", file), ("lease", "revoke", lease), ("import", file), ("history", "compact")):
+        assert aegis(*words).code == 0
+
+    assert (served.ttl("leased"), served.ttl("timed")) == (None, pytest.approx(1e5, rel=0.1))
+    assert aegis("kv", "watch", "--since", changes.cursor).code == 5
+
+
+def test_a_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.LocalCluster) -> None:
+    admin = aegis_cluster_sync.client()
+    admin.add_user("root", "admin")
+    db = aegis_cluster_sync.client(token=admin.add_user("shop", "write", prefix="shop/"))
+
+    with db.watch(prefix="shop/") as changes, db.lock("job", root="shop") as held:
+        assert next(changes).version == held.token
+    with pytest.raises(sync.PermissionDenied):
+        next(db.watch())
