@@ -24,6 +24,7 @@ FILES = {
     "sync/client.py": (
         ("WriteBatch", "_client.batch"),
         ("Transaction", "_client.transactions.transaction"),
+        ("Snapshot", "_client.sharding.snapshot"),
         ("Client", "_client.client"),
         ("connect", "_client.client"),
     ),
@@ -50,6 +51,7 @@ TWINS = {
     "CoordinationClient": "aegis_replication.sync.coordination",
     "WriteBatch": "aegis_replication.sync.client",
     "Transaction": "aegis_replication.sync.client",
+    "Snapshot": "aegis_replication.sync.client",
     "MembersClient": "aegis_replication.sync.operations",
     "UsersClient": "aegis_replication.sync.operations",
     "BackupClient": "aegis_replication.sync.operations",

@@ -33,6 +33,7 @@ _HOMES = {
     # cluster management and transactions
     "Cluster": "cluster",
     "Transaction": "transaction",
+    "Snapshot": "_client.sharding.snapshot",
     "TransactionCoordinator": "transaction",
     "TwoPhaseCommit": "transaction",
     # watches, leases and locks

@@ -29,6 +29,7 @@ from aegis_replication._client.locks.lock import Held as Held
 from aegis_replication._client.locks.lock import Lock as Lock
 from aegis_replication._client.machines import MachineProxy as MachineProxy
 from aegis_replication._client.objects.handle import ObjectHandle as ObjectHandle
+from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot
 from aegis_replication._client.watch.mirror import Mirror as Mirror
 from aegis_replication._client.watch.stream import Watch as Watch
 from aegis_replication._core.consensus.config import RaftConfig as RaftConfig

@@ -140,11 +140,13 @@ class NotLeader(Retryable):
 class Conflict(Retryable):
     """A transaction can't commit because another writer changed `key` after the transaction read it.
 
+    `key` may also be the start of a range that has changed, or a key that an older transaction has reserved.
     Nothing was written. Run the whole transaction again; `transact` does that.
     """
 
-    def __init__(self, key: bytes) -> None:
-        super().__init__(f"key {key[:60]!r} was changed by another writer since this transaction read it: run it again")
+    def __init__(self, key: bytes, why: str = "") -> None:
+        why = why or f"key {key[:60]!r} was changed by another writer since this transaction read it"
+        super().__init__(f"{why}: run it again")
         self.key = key
 
 

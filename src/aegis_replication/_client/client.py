@@ -24,7 +24,6 @@ from aegis_replication._client.arguments import (
     Text,
     awaitable_result,
     key_range,
-    page_limit,
     seconds_of,
     seconds_until,
     value_bytes,
@@ -51,12 +50,16 @@ from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharding.keyspace import ClusterKeyspace
+from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import Shards
+from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._client.spans import range_query, resumed
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.transaction import Found, Transaction
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
@@ -102,7 +105,8 @@ if TYPE_CHECKING:
     from aegis_replication._client.objects.handle import ObjectHandle
 
 NamesAndTypes: TypeAlias = list[tuple[str, str]]
-Found: TypeAlias = list[KeyValue | None]
+
+_ONE_SHARD = ShardMap("range", [Shard(DATA_GROUP)])
 
 
 def connect(
@@ -172,7 +176,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
     set it, counted across all keys. Version 0 means that the key is absent.
 
     In a sharded cluster each shard has its own version counter. A read across shards is up to date in each shard, but
-    is not a consistent snapshot. Batches and transactions are atomic across shards.
+    is not of one moment; `snapshot` is. Batches and transactions are atomic across shards.
 
     Every call takes `timeout=` in seconds, which defaults to the client's timeout. Within that time the client finds
     the leader, follows leader changes, and retries rejected or lost requests. The cluster deduplicates these retries,
@@ -398,6 +402,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         end: Text | None = None,
         limit: int = 1_000,
         cursor: bytes | None = None,
+        reverse: bool = False,
         consistency: str | None = None,
         replica: str = LEADER,
         max_staleness: float | None = None,
@@ -410,12 +415,11 @@ class Client(CoordinationClient, UsersClient, BackupClient):
 
         The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
         default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
-        separate read. The other options are those of `get`.
+        separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
         """
-        first, after = key_range(prefix, start, end)
-        limit = page_limit(limit)
+        query = range_query(key_range(prefix, start, end), limit, reverse, cursor)
         where = reading_of(consistency, replica, max_staleness)
-        page: Page = await self._read(Range(first if cursor is None else cursor, after, limit), where, timeout)
+        page: Page = await self._read(query, where, timeout)
         return page
 
     async def scan(
@@ -425,6 +429,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 1_000,
+        reverse: bool = False,
         consistency: str | None = None,
         replica: str = LEADER,
         max_staleness: float | None = None,
@@ -438,7 +443,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         The range and the options are those of `list`. The keys are fetched in pages of `limit`, and `timeout` is for
         each page. A key that is written meanwhile appears if its page was not fetched yet.
         """
-        query = Range(*key_range(prefix, start, end), page_limit(limit))
+        query = range_query(key_range(prefix, start, end), limit, reverse)
         where = reading_of(consistency, replica, max_staleness)
         await self._route(query, timeout)
         if self._shards is not None:
@@ -447,12 +452,13 @@ class Client(CoordinationClient, UsersClient, BackupClient):
                 for item in items:
                     yield item
             return
-        cursor: bytes | None = query.start
-        while cursor is not None:
-            page: Page = await self._read(Range(cursor, query.end, query.limit), where, timeout)
+        while True:
+            page: Page = await self._read(query, where, timeout)
             for item in page.items:
                 yield item
-            cursor = page.cursor
+            if page.cursor is None:
+                return
+            query = resumed(query, page.cursor)
 
     async def count(
         self,
@@ -494,6 +500,25 @@ class Client(CoordinationClient, UsersClient, BackupClient):
             DeleteRange(*key_range(prefix, start, end), limit=whole("limit", limit)), consistency, timeout
         )
         return total
+
+    def snapshot(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        timeout: float | None = None,
+    ) -> Snapshot:
+        """Return a read-only view of one moment across all shards. The moment is that of entering its block.
+
+            async with db.snapshot(prefix="account/") as view:
+                total = sum([int(item.value) async for item in view.scan()])
+
+        The view covers a range, given as in `list`, or by default all keys. Writers of that range wait for one commit
+        while the view opens. `timeout` applies to opening and to each read.
+        """
+        seconds = self.timeout if timeout is None else seconds_of(timeout)
+        return Snapshot(self._on_layout, self._write, key_range(prefix, start, end), seconds)
 
     # --- batches and transactions ---
 
@@ -542,7 +567,14 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         client's default timeout.
         """
         seconds = None if timeout is None else seconds_of(timeout)
-        return Transaction(self._get_named, self._write, timeout=seconds, random=self._random, log_keys=self._log_keys)
+        return Transaction(
+            self._get_named,
+            self._write,
+            timeout=seconds,
+            random=self._random,
+            log_keys=self._log_keys,
+            keyspace=ClusterKeyspace(self._on_layout),
+        )
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[Result]], *, timeout: float | None = None
@@ -556,7 +588,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
 
             left = await db.transact(reserve)
 
-        After a Conflict, `work` is retried with backoff until it commits or `timeout` expires. Avoid side effects that
+        After a Conflict, `work` reserves its keys and reruns until it commits or times out. Avoid side effects that
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
         """
@@ -868,6 +900,15 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         await self._route(name, timeout)
         groups = self._home if self._shards is None else self._shards.layouts
         return Topology(self._exchange, self._polls, groups, name, self.timeout if timeout is None else float(timeout))
+
+    async def _on_layout(
+        self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str
+    ) -> Result:
+        """Return `attempt(layout, seconds)`, repeating it after a split. Without shards, the layout has one group."""
+        seconds = await self._route(name, timeout)
+        if self._shards is not None:
+            return await self._shards._retry_on_split(attempt, seconds)
+        return await attempt(Layout(_ONE_SHARD, {DATA_GROUP: self._home}), seconds)
 
     def _make_group(self, shard: Shard) -> Group:
         """Return the Group through which this client uses `shard`."""

@@ -95,6 +95,14 @@ class BatchResult(_Result, frozen=True):
         return self.succeeded
 
 
+class Summary(_Result, frozen=True):
+    """The number of keys in a part of a range, and their highest version. `cursor` is that of a Page."""
+
+    count: int
+    newest: int
+    cursor: bytes | None
+
+
 class MachineStats(_Result, frozen=True):
     """How many keys there are, and the machine's revision, which rises with each command that writes."""
 
@@ -287,6 +295,69 @@ class Touch(Message, frozen=True, tag=19):
         _validate_expiry(0, self.ttl_ms)
 
 
+class CheckRange(Message, frozen=True, tag=60):
+    """Fail like a CompareAndSet unless [start, end) has `count` keys, none newer than version `newest`. Result: Swap.
+
+    A read waits for locks, so every later write has a higher version than all that it saw. The check therefore proves
+    that the range is as it was read. Only the client uses `shard` and `generation`, to route the check.
+    """
+
+    shard: int
+    generation: int
+    start: bytes
+    end: bytes | None
+    count: int
+    newest: int
+
+    result = Swap
+    needs_new_format = True
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the count."""
+        check_between("count", self.count, 0, INTEGER_HIGHEST)
+
+
+class MarkRevision(Message, frozen=True, tag=61):
+    """Read the revision under a shared lock on [start, end). Routed like CheckRange. Result: (history id, revision)."""
+
+    shard: int
+    generation: int
+    start: bytes
+    end: bytes | None
+
+    result = tuple[int, int]
+    needs_tracking = True
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept any range."""
+
+
+class Priority(Message, frozen=True, tag=62):
+    """As the last operation of a batch, tell the leader of `shard` the age of its reservation. Result: None."""
+
+    shard: int
+    since_us: int
+    owner: int
+
+    result = None
+    needs_new_format = True
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the machine ignores this operation."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept any age, since priorities don't affect correctness."""
+
+
 class Condition(StrictArray, frozen=True):
     """What `key` must hold for a batch to be applied. `expect` and `expect_version` are those of CompareAndSet."""
 
@@ -304,7 +375,12 @@ class Condition(StrictArray, frozen=True):
         _validate_comparison(self)
 
 
-Operation: TypeAlias = Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch
+Guard: TypeAlias = CheckRange | MarkRevision | Priority
+"""The operations that write nothing and name their shard."""
+
+Operation: TypeAlias = (
+    Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch | Guard
+)
 
 
 class Batch(Message, frozen=True, tag=7):
@@ -324,6 +400,11 @@ class Batch(Message, frozen=True, tag=7):
         """Whether any operation needs tracking."""
         return True in [operation.needs_tracking for operation in self.operations]
 
+    @property
+    def needs_new_format(self) -> bool:
+        """Whether any operation needs the entry format FORMAT_COORDINATION."""
+        return True in [operation.needs_new_format for operation in self.operations]
+
     def footprint(self) -> Footprint:
         """Return the footprints of all conditions and operations together."""
         parts = [part.footprint() for part in self.conditions + self.operations]
@@ -336,13 +417,19 @@ class Batch(Message, frozen=True, tag=7):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the number of conditions and operations, and each of them."""
-        count = len(self.operations) + len(self.conditions)
-        if count > OPERATIONS_PER_BATCH_MAX:
-            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
+        self.check_length()
         for condition in self.conditions:
             condition.validate(limits)
         for operation in self.operations:
             operation.validate(limits)
+
+    def check_length(self) -> None:
+        """Raise LimitExceeded if there are too many conditions and operations. One Priority per shard is exempt."""
+        count = len(self.operations) + len(self.conditions)
+        if count > OPERATIONS_PER_BATCH_MAX:
+            count -= len({each.shard for each in self.operations[-OPERATIONS_PER_BATCH_MAX:] if type(each) is Priority})
+        if count > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
 
 
 Command: TypeAlias = Operation | Batch
@@ -442,6 +529,26 @@ class Range(Message, frozen=True, tag=35):
         _validate_page_size(self.limit)
 
 
+class ReverseRange(Range, frozen=True, tag=64):
+    """Read like Range, from the highest key down. The cursor of the Page is the `end` of the next one."""
+
+
+class Summarize(Message, frozen=True, tag=65):
+    """Describe the first KEYS_PER_REPLY_MAX keys of [start, end) for a CheckRange. Result: Summary."""
+
+    start: bytes = b""
+    end: bytes | None = None
+
+    result = Summary
+
+    def footprint(self) -> Footprint:
+        """Return the range, as read."""
+        return Footprint(scanned=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Accept any range."""
+
+
 class Keys(Message, frozen=True, tag=36):
     """Read only the keys of [start, end). Result: KeyPage, with the limits of a Range's Page."""
 
@@ -489,7 +596,7 @@ class Stats(Message, frozen=True, tag=38):
         """Accept the query, which has no arguments."""
 
 
-Query: TypeAlias = Get | GetMany | Range | Keys | Count | Stats
+Query: TypeAlias = Get | GetMany | Range | ReverseRange | Summarize | Keys | Count | Stats
 
 
 def _validate_page_size(limit: int) -> None:

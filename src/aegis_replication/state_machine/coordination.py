@@ -4,12 +4,20 @@ They need tracking: a group keeps a history of changes and tables of deadlines f
 operations that give a key a deadline are in `commands`, because batches may contain them.
 """
 
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from msgspec.structs import force_setattr
 
 from aegis_replication.errors import InvalidCommand, LimitExceeded
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyPage, _Result
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    GetMany,
+    KeyPage,
+    Range,
+    ReverseRange,
+    Summarize,
+    _Result,
+)
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
     LEASE_ID_HIGHEST,
@@ -84,6 +92,13 @@ class Selection(_Result, frozen=True):
     header: Header
     items: list[tuple[bytes, WholeItem]]
     cursor: bytes | None
+
+
+class PastResult(_Result, frozen=True):
+    """The result of the query inside an AsOf."""
+
+    header: Header
+    result: Any
 
 
 class ChangePage(_Result, frozen=True):
@@ -307,6 +322,30 @@ class Select(Message, frozen=True, tag=41):
         check_between("limit", self.limit, 0, KEYS_PER_REPLY_MAX)
 
 
+class AsOf(Message, frozen=True, tag=66):
+    """Answer `query` as of `revision`, with the statuses of Select. Result: PastResult."""
+
+    history_id: int
+    revision: int
+    query: GetMany | Range | ReverseRange | Summarize
+
+    result = PastResult
+
+    @property
+    def obeys_locks(self) -> bool:
+        """False: no transaction can change a past revision."""
+        return False
+
+    def footprint(self) -> Footprint:
+        """Return the footprint of the query."""
+        return self.query.footprint()
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the revision and the query."""
+        check_between("revision", self.revision, 1, INTEGER_HIGHEST)
+        self.query.validate(limits)
+
+
 class Changes(Message, frozen=True, tag=42):
     """Read the changes of [start, end) from `position` in `revision` on, inclusively. Result: ChangePage.
 
@@ -388,4 +427,4 @@ class TrackingStats(Message, frozen=True, tag=45):
         """Accept the query, which has no arguments."""
 
 
-TrackingQuery: TypeAlias = Select | Changes | Leases | LeaseKeys | TrackingStats
+TrackingQuery: TypeAlias = Select | AsOf | Changes | Leases | LeaseKeys | TrackingStats

@@ -1,5 +1,6 @@
 """The locks that the footprint of a command or query needs, and whether two sets of locks conflict."""
 
+from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span
@@ -25,9 +26,24 @@ class LockSet:
 
     def conflicts(self, other: "LockSet") -> bool:
         """Whether one of the two sets writes something that the other touches."""
-        return self._disturbs(other) or other._disturbs(self)
+        return self.disturbs(other) or other.disturbs(self)
 
-    def _disturbs(self, other: "LockSet") -> bool:
+    def contested_key(self, other: "LockSet") -> bytes:
+        """Return the lowest key on which this set conflicts with `other`. The sets must conflict."""
+        found: list[bytes] = []
+        for writer, toucher in ((self, other), (other, self)):
+            keys, spans = toucher.read | toucher.written, toucher.scanned + toucher.cleared
+            found += [key for key in writer.written if key in keys or (spans and _covers(spans, (key,)))]
+            for own in writer.cleared:
+                found += [key for key in keys if _covers((own,), (key,))]
+                found += [max(own[0], span[0]) for span in spans if _overlap(own, span)]
+        return min(found)
+
+    def is_scanning(self, key: bytes) -> bool:
+        """Whether `key` lies in a range that is read."""
+        return _covers(self.scanned, (key,))
+
+    def disturbs(self, other: "LockSet") -> bool:
         """Whether this set writes something that `other` touches."""
         if not (self.written.isdisjoint(other.written) and self.written.isdisjoint(other.read)):
             return True
@@ -46,6 +62,10 @@ def locks_of(asked: Message) -> LockSet:
 
 def _covers(spans: Sequence[Span], keys: Collection[bytes]) -> bool:
     """Whether any of `keys` lies in any of `spans`."""
+    if len(spans) > 1 and len(keys) > 1:  # a transaction may have thousands of each
+        ordered = sorted(keys)
+        firsts = ((bisect_left(ordered, start), end) for start, end in spans)
+        return any(first < len(ordered) and (end is None or ordered[first] < end) for first, end in firsts)
     return any(start <= key and (end is None or key < end) for start, end in spans for key in keys)
 
 

@@ -27,6 +27,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.log import Entry
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
+from aegis_replication.state_machine._reading import READERS, check_range
 from aegis_replication.state_machine._tracking.commands import TrackingCommands
 from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of, next_item
 from aegis_replication.state_machine._tracking.queries import TrackingQueries
@@ -49,6 +50,7 @@ from aegis_replication.state_machine.commands import (
     REPLY_BYTES_MAX,
     Batch,
     BatchResult,
+    CheckRange,
     CompareAndSet,
     CompareAndStore,
     Condition,
@@ -56,15 +58,15 @@ from aegis_replication.state_machine.commands import (
     Delete,
     DeleteRange,
     Get,
-    GetMany,
     Increment,
     Keys,
     Lift,
     MachineStats,
+    MarkRevision,
     Operation,
+    Priority,
     Put,
     Query,
-    Range,
     Stats,
     Store,
     Swap,
@@ -167,6 +169,9 @@ class KeyValueMachine:
             Store: self._store,
             CompareAndStore: self._compare_and_store,
             Touch: self._touch,
+            CheckRange: self._check_range,
+            MarkRevision: self._mark_revision,
+            Priority: lambda command: None,
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._writes = self._write_handlers()
@@ -174,8 +179,7 @@ class KeyValueMachine:
         self._handlers[Txn] = partial(apply_txn, self, self._transact)
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
-            GetMany: self._get_many,
-            Range: self._range,
+            **dict.fromkeys(READERS, self._read),
             Keys: self._range_keys,
             Count: self._count,
             Stats: self._stats,
@@ -372,6 +376,16 @@ class KeyValueMachine:
             self._revision += 1
         return removed
 
+    def _check_range(self, command: CheckRange) -> Swap | Steps:
+        """Check that a range is unchanged. A decided transaction has kept the range locked since it passed."""
+        if self._pending is not None and self._pending.is_decided:
+            return Swap(True, 0)
+        return check_range(self.store, command)
+
+    def _mark_revision(self, command: MarkRevision) -> tuple[int, int] | Failure:
+        """Return the id of the history and the current revision."""
+        return NOT_TRACKED if self.tracked is None else (self.tracked.history.id, self._revision)
+
     # --- atomic writes ---
 
     def _single(self, operation: Operation) -> Steps:
@@ -472,31 +486,9 @@ class KeyValueMachine:
             return Failure(INVALID, str(error))
         return self._queries[type(query)](query)
 
-    def _get_many(self, query: GetMany) -> list[Stored | None]:
-        """Return what several keys hold, up to REPLY_BYTES_MAX."""
-        found: list[Stored | None] = []
-        size = 0
-        for key in query.keys:
-            stored = self.store.get(key)
-            found.append(stored and stored[:2])
-            size += len(stored[0]) if stored is not None else 0
-            if size >= REPLY_BYTES_MAX:
-                break
-        return found
-
-    def _range(self, query: Range) -> Any:
-        """Return a page of keys, values and versions."""
-        lines: list[Row] = []
-        size = 0
-        for key, item in islice(self.store.items(query.start, query.end), query.limit):
-            lines.append((key, item[0], item[1]))
-            size += len(key) + len(item[0])
-            if size >= REPLY_BYTES_MAX:
-                break
-        else:
-            if len(lines) < query.limit:
-                return lines, None
-        return lines, self._cursor(lines[-1][0], query.end)
+    def _read(self, query: Message) -> Any:
+        """Answer one of the queries that can also read a past revision."""
+        return READERS[type(query)](self.store, query)
 
     def _range_keys(self, query: Keys) -> Any:
         """Return a page of keys."""

@@ -44,6 +44,9 @@ class Message(StrictArray, frozen=True):
     needs_tracking: ClassVar[Any] = False
     """Whether a leader must turn tracking on before it logs this command. A command with parts defines a property."""
 
+    needs_new_format: ClassVar[Any] = False
+    """Whether this command needs the entry format FORMAT_COORDINATION although it needs no tracking."""
+
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
         missing = [name for name in ("result", "footprint", "validate") if name not in declared]

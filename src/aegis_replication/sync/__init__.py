@@ -1,5 +1,6 @@
 """The blocking, thread-safe API. All calls run on one event loop in a background thread.
 
+from aegis_replication.sync.client import Snapshot as Snapshot
 from aegis_replication import sync
 
 with sync.connect("aegis://n1:7480,n2:7480") as db:

@@ -48,6 +48,7 @@ from aegis_replication import RendezvousHash as RendezvousHash
 from aegis_replication import Retryable as Retryable
 from aegis_replication import Settled as Settled
 from aegis_replication import Sharding as Sharding
+from aegis_replication import Snapshot as Snapshot
 from aegis_replication import StateMachine as StateMachine
 from aegis_replication import StorageError as StorageError
 from aegis_replication import Swap as Swap

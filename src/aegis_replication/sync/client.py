@@ -11,12 +11,14 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
 from aegis_replication._client import batch, client
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
-from aegis_replication._client.client import Found, NamesAndTypes
+from aegis_replication._client.client import NamesAndTypes
 from aegis_replication._client.guards import Fence, LeaseLike
 from aegis_replication._client.rpc.statuses import NodeStatus
+from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.transactions import transaction
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
+from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -113,8 +115,8 @@ class Transaction:
             tx.put("order/17", "teapot")
 
     The transaction commits at the end of its block. If the block raises, nothing is written. Reads go to the cluster
-    immediately and are repeatable. Writes are buffered until the commit and are visible to the transaction's own reads.
-    If another writer changed a key that was read, the commit writes nothing and raises Conflict.
+    immediately. Writes are buffered until the commit and are visible to the transaction's own reads.
+    If another writer changed a key or range that was read, the commit writes nothing and raises Conflict.
 
     Separate reads may see inconsistent values, from before and after another transaction. The commit then fails, but
     the block's code still runs with those values, so read related keys with one `get_many`. Reading and writing more
@@ -144,12 +146,60 @@ class Transaction:
         """
         return self._thread.call(self._inner.get(key))
 
-    def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
+    def get_many(self, keys: Iterable[Text]) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
         Keys read for the first time form a consistent snapshot if they fit one shard's reply (1 MiB).
         """
         return self._thread.call(self._inner.get_many(keys))
+
+    def list(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1000,
+        cursor: bytes | None = None,
+        reverse: bool = False,
+    ) -> Page:
+        """Return one page of a range, including this transaction's writes. The arguments are those of `Client.list`.
+
+        If another writer adds, changes or removes a key in the part of the range that the page covers, the commit
+        raises Conflict.
+        """
+        return self._thread.call(
+            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
+        )
+
+    def scan(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1000,
+        reverse: bool = False,
+    ) -> Iterator[KeyValue]:
+        """Iterate over a range in pages of `limit` keys, each of which is read and validated as by `list`.
+
+        A write made during the iteration appears only if its page has not been fetched yet.
+        """
+        return self._thread.iterate(self._inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse))
+
+    def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
+        """Return the number of keys in a range, including this transaction's writes.
+
+        If another writer changes any key of the range, the commit raises Conflict.
+        """
+        return self._thread.call(self._inner.count(prefix=prefix, start=start, end=end))
+
+    def delete_range(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
+        """Remove all keys of a range when the transaction commits, and return their `count`.
+
+        Raises InvalidArgument if no range is given; `start=""` removes everything.
+        """
+        return self._thread.call(self._inner.delete_range(prefix=prefix, start=start, end=end))
 
     def put(self, key: Text, value: Text, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
@@ -213,7 +263,7 @@ class Transaction:
         self._thread.call(self._inner.rollback())
 
     def next_attempt(self, error: Exception) -> "Transaction":
-        """If another client's write caused `error`, pause and return a new transaction with the same deadline.
+        """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
@@ -240,6 +290,76 @@ class Transaction:
         call(self._inner.__aexit__(kind, error, traceback))
 
 
+class Snapshot:
+    """A consistent, read-only view of the keys. Create one with `db.snapshot()`.
+
+        with db.snapshot(prefix="account/") as view:
+            total = sum([int(item.value) for item in view.scan()])
+
+    All reads show the moment at which the block was entered, in all shards, while writers continue. Once the history
+    of changes no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
+    InvalidArgument, and omitted bounds default to those of that range.
+    """
+
+    _inner: snapshot.Snapshot
+    _thread: LoopThread
+
+    @classmethod
+    def around(cls, inner: Any, thread: LoopThread) -> Self:
+        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
+        self = cls.__new__(cls)
+        self._inner, self._thread = inner, thread
+        return self
+
+    def get(self, key: Text) -> KeyValue | None:
+        """Return the value of `key` with its version, or None if the key was absent."""
+        return self._thread.call(self._inner.get(key))
+
+    def get_many(self, keys: Iterable[Text]) -> Found:
+        """Return a list with the value and version of each of `keys`, in their order; None for absent ones."""
+        return self._thread.call(self._inner.get_many(keys))
+
+    def list(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1000,
+        cursor: bytes | None = None,
+        reverse: bool = False,
+    ) -> Page:
+        """Return one page of a range. The arguments are those of `Client.list`."""
+        return self._thread.call(
+            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
+        )
+
+    def scan(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1000,
+        reverse: bool = False,
+    ) -> Iterator[KeyValue]:
+        """Iterate over a range, fetching `limit` keys at a time. The arguments are those of `Client.scan`."""
+        return self._thread.iterate(self._inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse))
+
+    def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
+        """Return the number of keys in a range."""
+        return self._thread.call(self._inner.count(prefix=prefix, start=start, end=end))
+
+    def __enter__(self) -> Self:
+        self._thread.call(self._inner.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
+
+
 class Client(CoordinationClient, UsersClient, BackupClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
@@ -252,7 +372,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
     set it, counted across all keys. Version 0 means that the key is absent.
 
     In a sharded cluster each shard has its own version counter. A read across shards is up to date in each shard, but
-    is not a consistent snapshot. Batches and transactions are atomic across shards.
+    is not of one moment; `snapshot` is. Batches and transactions are atomic across shards.
 
     Every call takes `timeout=` in seconds, which defaults to the client's timeout. Within that time the client finds
     the leader, follows leader changes, and retries rejected or lost requests. The cluster deduplicates these retries,
@@ -408,6 +528,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         end: Text | None = None,
         limit: int = 1000,
         cursor: bytes | None = None,
+        reverse: bool = False,
         consistency: str | None = None,
         replica: str = LEADER,
         max_staleness: float | None = None,
@@ -420,7 +541,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
 
         The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
         default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
-        separate read. The other options are those of `get`.
+        separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
         """
         return self._thread.call(
             self._inner.list(
@@ -429,6 +550,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
                 end=end,
                 limit=limit,
                 cursor=cursor,
+                reverse=reverse,
                 consistency=consistency,
                 replica=replica,
                 max_staleness=max_staleness,
@@ -443,6 +565,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 1000,
+        reverse: bool = False,
         consistency: str | None = None,
         replica: str = LEADER,
         max_staleness: float | None = None,
@@ -462,6 +585,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
                 start=start,
                 end=end,
                 limit=limit,
+                reverse=reverse,
                 consistency=consistency,
                 replica=replica,
                 max_staleness=max_staleness,
@@ -516,6 +640,24 @@ class Client(CoordinationClient, UsersClient, BackupClient):
                 prefix=prefix, start=start, end=end, limit=limit, consistency=consistency, timeout=timeout
             )
         )
+
+    def snapshot(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        timeout: float | None = None,
+    ) -> Snapshot:
+        """Return a read-only view of one moment across all shards. The moment is that of entering its block.
+
+            with db.snapshot(prefix="account/") as view:
+                total = sum([int(item.value) for item in view.scan()])
+
+        The view covers a range, given as in `list`, or by default all keys. Writers of that range wait for one commit
+        while the view opens. `timeout` applies to opening and to each read.
+        """
+        return Snapshot.around(self._inner.snapshot(prefix=prefix, start=start, end=end, timeout=timeout), self._thread)
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.
@@ -574,7 +716,7 @@ class Client(CoordinationClient, UsersClient, BackupClient):
 
             left = db.transact(reserve)
 
-        After a Conflict, `work` is retried with backoff until it commits or `timeout` expires. Avoid side effects that
+        After a Conflict, `work` reserves its keys and reruns until it commits or times out. Avoid side effects that
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
         """

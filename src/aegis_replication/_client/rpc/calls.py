@@ -81,6 +81,7 @@ class Call:
 
     __slots__ = (
         "asked",
+        "backpressure",
         "begun_at",
         "body",
         "deadline",
@@ -89,7 +90,6 @@ class Call:
         "kind",
         "link",
         "name",
-        "backpressure",
         "number",
         "on_unknown",
         "sender",

@@ -1,9 +1,12 @@
 """Immutable snapshots of a client's shard map, and their refresh after a split."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final
+from typing import Any, Final
+
+from msgspec.structs import astuple
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
@@ -13,6 +16,7 @@ from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.merging import Merge
 from aegis_replication.errors import (
     AegisError,
+    Conflict,
     InvalidCommand,
     NotEverywhere,
     Unavailable,
@@ -22,10 +26,14 @@ from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     Condition,
     DeleteRange,
+    Guard,
     Operation,
+    Priority,
+    Range,
+    ReverseRange,
     prefix_end,
 )
-from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.message import Footprint, Message
 
 _PAUSE_SECONDS: Final = 0.02  # between two requests for the routes after a split; it doubles up to the next bound
 _PAUSE_SECONDS_MAX: Final = 0.2
@@ -65,6 +73,8 @@ class Layout:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
         if not isinstance(piece, _PIECES):
             raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
+        if isinstance(piece, Guard):
+            return [self._id_of_guard(piece)]
         if not isinstance(piece, DeleteRange):
             return [self.owner_of(piece)]
         shards = self.ids_of_range(piece.start, piece.end)
@@ -74,6 +84,25 @@ class Layout:
                 "out, or use delete_range()"
             )
         return shards
+
+    def _id_of_guard(self, guard: Guard) -> GroupId:
+        """Return the shard that `guard` names. Raises Conflict if keys of its range may have left that shard."""
+        if (shard := self.map.get(guard.shard)) is None:
+            raise InvalidCommand(f"batch: there is no shard {guard.shard}: use db.transaction() to read ranges")
+        if not isinstance(guard, Priority) and guard.generation != shard.generation:
+            raise Conflict(
+                guard.start, f"shard {shard.id} has split since the keys from {guard.start[:60]!r} were read"
+            )
+        return shard.id
+
+    def divide(self, footprint: Footprint) -> dict[GroupId, Footprint]:
+        """Return the part of `footprint` in each shard that it touches."""
+        parts: defaultdict[GroupId, list[list[Any]]] = defaultdict(lambda: [[], [], [], []])
+        for field, pieces in enumerate(astuple(footprint)):
+            for piece in pieces:
+                for shard in [self.id_of(piece)] if isinstance(piece, bytes) else self.ids_of_range(*piece):
+                    parts[shard][field].append(piece)
+        return {shard: Footprint(*map(tuple, fields)) for shard, fields in parts.items()}
 
     def ids_of_range(self, start: bytes, end: bytes | None) -> list[GroupId]:
         """Return the shards that may hold keys of a range: only one if all its keys have the same hash tag."""
@@ -85,6 +114,11 @@ class Layout:
     def merge(self, shards: list[GroupId], start: bytes, end: bytes | None) -> Merge:
         """Return a walk through a range of keys in `shards`, which are in the order of their tokens."""
         return Merge(shards, start, end, is_ordered=self.map.strategy == "range")
+
+    def merge_for(self, query: Range) -> Merge:
+        """Return a walk through the range of `query` in its direction, over all shards concerned."""
+        shards, is_ordered = self.ids_of_range(query.start, query.end), self.map.strategy == "range"
+        return Merge(shards, query.start, query.end, is_ordered=is_ordered, reverse=type(query) is ReverseRange)
 
 
 class Layouts:

@@ -1,13 +1,16 @@
 """Merge the pages of several shards in key order. This module does no I/O; it returns the requests to send."""
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import ceil, sqrt
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId
-from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page, Range
+from aegis_replication._client.spans import contains, cursor_after, resumed
+from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page, Range, ReverseRange
 
 # Of n hashed keys a shard holds its share, give or take the square root of that. With so many of these deviations
 # to spare, one round of requests fills most pages.
@@ -23,27 +26,37 @@ class Merge:
     one and a half pages per shard are buffered.
     """
 
-    __slots__ = ("_cursors", "_end", "_held", "_is_ordered", "_refill_at")
+    __slots__ = ("_held", "_is_ordered", "_query", "_refill_at", "_remaining", "_reverse")
 
-    def __init__(self, shards: Iterable[GroupId], start: bytes, end: bytes | None, *, is_ordered: bool = False) -> None:
+    def __init__(
+        self,
+        shards: Iterable[GroupId],
+        start: bytes,
+        end: bytes | None,
+        *,
+        is_ordered: bool = False,
+        reverse: bool = False,
+    ) -> None:
         """If the keys of each shard come before those of the next (`is_ordered`), one is read after the other."""
-        self._end, self._is_ordered = end, is_ordered
-        self._cursors = dict.fromkeys(shards, start)  # where each shard goes on; one that has no more is removed
-        self._held: dict[GroupId, list[KeyValue]] = {shard: [] for shard in self._cursors}  # fetched, not released
-        self._refill_at = dict.fromkeys(self._cursors, 0)  # a shard is asked again when so few of its items are held
+        self._is_ordered, self._reverse = is_ordered, reverse
+        self._query = (ReverseRange if reverse else Range)(start, end)
+        # The unread range of each shard. A shard that has no more keys is removed.
+        self._remaining = dict.fromkeys([*shards][:: -1 if reverse else 1], self._query)
+        self._held: dict[GroupId, list[KeyValue]] = {shard: [] for shard in self._remaining}  # fetched, not released
+        self._refill_at = dict.fromkeys(self._remaining, 0)  # a shard is asked again when so few of its items are held
 
     @property
     def is_done(self) -> bool:
         """Whether all items of the range have been released."""
-        return not self._cursors
+        return not self._remaining
 
     def requests(self, wanted: int) -> dict[GroupId, Range]:
         """Return what to ask the shards that run low, for about `wanted` more items."""
-        low = [shard for shard in self._cursors if len(self._held[shard]) <= self._refill_at[shard]]
+        low = [shard for shard in self._remaining if len(self._held[shard]) <= self._refill_at[shard]]
         low = low[:1] if self._is_ordered else low
         share = wanted / len(low)
         limit = min(wanted, ceil(share + _SPARE_DEVIATIONS * sqrt(share)))
-        return {shard: Range(self._cursors[shard], self._end, limit) for shard in low}
+        return {shard: replace(self._remaining[shard], limit=limit) for shard in low}
 
     def add(self, pages: Mapping[GroupId, Page]) -> list[KeyValue]:
         """Take the answers to `requests`, and return the items that are released by them, in order."""
@@ -51,16 +64,25 @@ class Merge:
             self._held[shard] += page.items
             self._refill_at[shard] = len(page.items) // 2
             if page.cursor is None:
-                del self._cursors[shard]
+                del self._remaining[shard]
             else:
-                self._cursors[shard] = page.cursor
-        read_until = None if self._is_ordered else min(self._cursors.values(), default=None)
+                self._remaining[shard] = resumed(self._query, page.cursor)
+        is_unread = self._unread_test()
         released: list[KeyValue] = []
         for held in self._held.values():
-            count = len(held) if read_until is None else bisect_left(held, read_until, key=_KEY)
+            count = bisect_left(held, True, key=is_unread)
             released += held[:count]
             del held[:count]
-        return sorted(released, key=_KEY)
+        return sorted(released, key=_KEY, reverse=self._reverse)
+
+    def _unread_test(self) -> Callable[[KeyValue], bool]:
+        """Return a test of whether some shard has yet to be read up to an item."""
+        if self._is_ordered or self.is_done:
+            return lambda item: False
+        ends = [query.end for query in self._remaining.values()]
+        start = min(query.start for query in self._remaining.values())
+        unread = (start, None if None in ends else max(end or b"" for end in ends))
+        return lambda item: contains(unread, item.key)
 
     def page(self, released: list[KeyValue], limit: int) -> Page | None:
         """Return the page that all items `released` so far make; None if more should be fetched for it.
@@ -75,7 +97,7 @@ class Merge:
             if _size_bytes(released) < max(REPLY_BYTES_MAX, held_bytes):
                 return None
         items = tuple(released[:limit])
-        return Page(items, items[-1].key + b"\0")
+        return Page(items, cursor_after(self._query, items[-1].key))
 
 
 def _size_bytes(items: list[KeyValue]) -> int:

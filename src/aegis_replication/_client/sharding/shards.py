@@ -6,20 +6,25 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mappi
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
 from aegis_replication._client.sharding.layouts import Layout, Layouts
-from aegis_replication._client.transactions.commits import Commits
+from aegis_replication._client.spans import cursor_after, resumed
+from aegis_replication._client.transactions.commits import Commits, KeyReserved
+from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
 from aegis_replication._core.transactions.commands import TransactionId, primary_of
-from aegis_replication._core.transactions.coordinator import divide
+from aegis_replication._core.transactions.coordinator import Part, divide
 from aegis_replication.errors import (
     AegisError,
-    LimitExceeded,
     NotEverywhere,
     OutcomeUnknown,
     Unavailable,
@@ -27,12 +32,13 @@ from aegis_replication.errors import (
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
-    OPERATIONS_PER_BATCH_MAX,
     Batch,
+    BatchResult,
     Command,
     Count,
     DeleteRange,
     Get,
+    Guard,
     Keys,
     KeyValue,
     Page,
@@ -85,18 +91,7 @@ class Shards:
         self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
         """Return what `keys` hold, in their order."""
-
-        async def attempt(layout: Layout, seconds: float) -> list[KeyValue | None]:
-            """Ask each shard for its keys."""
-            owners, groups = [layout.id_of(key) for key in keys], layout.groups
-            parts: dict[GroupId, list[bytes]] = {}
-            for key, shard in zip(keys, owners, strict=True):
-                parts.setdefault(shard, []).append(key)
-            found = await _gather({id_: groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
-            items = {shard: iter(part) for shard, part in found.items()}
-            return [next(items[shard]) for shard in owners]
-
-        return await self._retry_on_split(attempt, seconds)
+        return await self._retry_on_split(partial(read_keys, keys, reading, name), seconds)
 
     def read(self, query: Get | Range | Count, reading: Reading | None, seconds: float) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that reads a key, the first page of a range, or the number of its keys."""
@@ -104,17 +99,17 @@ class Shards:
 
     async def scan(self, query: Range, reading: Reading | None, seconds: float) -> AsyncIterator[list[KeyValue]]:
         """Yield a whole range in parts of about `query.limit` items, each within `seconds`."""
-        layout, start, end = self._layouts.newest(), query.start, query.end
-        merge = layout.merge(layout.ids_of_range(start, end), start, end)
+        layout = self._layouts.newest()
+        merge = layout.merge_for(query)
         while not merge.is_done:
             deadline = _deadline(seconds)
             try:
                 items = merge.add(await _ask_each(layout, merge.requests(query.limit), reading, deadline))
             except ShardSplit as split:
                 layout = await self._after(split, layout, deadline)
-                merge = layout.merge(layout.ids_of_range(start, end), start, end)
+                merge = layout.merge_for(query)
             else:
-                start = items[-1].key + b"\0" if items else start
+                query = resumed(query, cursor_after(query, items[-1].key)) if items else query
                 yield items
 
     # --- writes ---
@@ -134,12 +129,47 @@ class Shards:
         self, batch: Batch, consistency: str | None, name: str, layout: Layout, seconds: float
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that executes a batch: as one command in one shard, else by two-phase commit."""
-        if (count := len(batch.operations) + len(batch.conditions)) > OPERATIONS_PER_BATCH_MAX:
-            raise LimitExceeded("a batch", count, OPERATIONS_PER_BATCH_MAX, "operations and conditions")
+        batch.check_length()
         parts = divide(batch, layout.ids_of_piece)
         if len(parts) > 1:
-            return self._commits.commit(layout.groups, parts, consistency, _deadline(seconds), name or "batch")
+            return self._commit(batch, parts, consistency, name or "batch", layout, _deadline(seconds))
         return layout.groups[next(iter(parts or layout.groups))].write(batch, consistency, seconds, name)
+
+    async def _commit(
+        self,
+        batch: Batch,
+        parts: Mapping[GroupId, Part],
+        consistency: str | None,
+        name: str,
+        layout: Layout,
+        deadline: float,
+    ) -> BatchResult:
+        """Commit a batch across shards. If one of its keys is reserved, queue for the keys and try again.
+
+        A transaction with reads gets KeyReserved instead, because its reads would be outdated after the wait.
+        """
+        ticket: Ticket | None = None
+        try:
+            while True:
+                try:
+                    result = await self._commits.commit(layout.groups, parts, consistency, deadline, name)
+                    return replace(result, results=result.results[: len(batch.operations)]) if ticket else result
+                except KeyReserved as conflict:
+                    if name == COMMIT and (
+                        batch.conditions or any(isinstance(each, Guard) for each in batch.operations)
+                    ):
+                        raise
+                    ticket = ticket or Ticket()
+                    if not await ticket.acquire(layout.groups, layout.divide(batch.footprint()), 0.0, deadline):
+                        if seconds_until(deadline) <= PAUSE_MAX_SECONDS:
+                            raise Unavailable(f"{name}: timed out, and wrote nothing; {conflict}") from None
+                        await asyncio.sleep(PAUSE_MAX_SECONDS)
+                    parts = divide(
+                        Batch((*batch.operations, *ticket.priorities()), batch.conditions), layout.ids_of_piece
+                    )
+        finally:
+            if ticket is not None:
+                ticket.release()
 
     async def _delete_range(
         self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float
@@ -218,6 +248,21 @@ class Shards:
         await self._commits.resolver.close()
 
 
+async def read_keys(
+    keys: list[bytes], reading: Reading | None, name: str, layout: Layout, seconds: float
+) -> list[KeyValue | None]:
+    """Ask each shard of `layout` for its part of `keys`, and return the items in the order of `keys`."""
+    owners, groups = [layout.id_of(key) for key in keys], layout.groups
+    parts: dict[GroupId, list[bytes]] = {}
+    for key, shard in zip(keys, owners, strict=True):
+        parts.setdefault(shard, []).append(key)
+    if len(parts) == 1:
+        return await groups[owners[0]].get_many(keys, reading, seconds, name)
+    found = await _gather({id_: groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
+    items = {shard: iter(part) for shard, part in found.items()}
+    return [next(items[shard]) for shard in owners]
+
+
 async def _read(query: Get | Range | Count, reading: Reading | None, layout: Layout, seconds: float) -> Any:
     """Return the result of a query from the shards of `layout`."""
     if isinstance(query, Get):
@@ -225,7 +270,7 @@ async def _read(query: Get | Range | Count, reading: Reading | None, layout: Lay
     shards, deadline = layout.ids_of_range(query.start, query.end), _deadline(seconds)
     if isinstance(query, Count):
         return sum((await _ask_each(layout, dict.fromkeys(shards, query), reading, deadline)).values())
-    merge, items = layout.merge(shards, query.start, query.end), list[KeyValue]()
+    merge, items = layout.merge_for(query), list[KeyValue]()
     while (page := merge.page(items, query.limit)) is None:
         items += merge.add(await _ask_each(layout, merge.requests(query.limit - len(items)), reading, deadline))
     return page

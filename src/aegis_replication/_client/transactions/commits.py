@@ -15,13 +15,28 @@ from aegis_replication._client.rpc.writer import Reservation, ReservationLost
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.transactions.commands import Commit, Prepare, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, Part
-from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Overloaded, Settled, Unavailable
+from aegis_replication.errors import (
+    AegisError,
+    Conflict,
+    NotEverywhere,
+    OutcomeUnknown,
+    Overloaded,
+    Settled,
+    Unavailable,
+)
 from aegis_replication.state_machine.commands import BatchResult
 
 COMMITS_MAX: Final = 256
 """The maximum number of concurrent commits per client. Further commits wait before taking any locks."""
 
 _VOTE: Final = msgspec.msgpack.Decoder(Vote)
+
+
+class KeyReserved(Conflict):
+    """A commit across shards had no effect, because an older transaction has reserved `key`."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(key, f"conflict on key {key[:60]!r}, which an older transaction has reserved")
 
 
 class Commits:
@@ -45,12 +60,14 @@ class Commits:
         """Commit all parts atomically. An attempt that hits a lock or is aborted by a leader is retried.
 
         `groups` must have the generations used to compute `parts`. If one is outdated, nothing is written and
-        ShardSplit is raised.
+        ShardSplit is raised. If a key is reserved, KeyReserved is raised.
         """
         coordinator = Coordinator(parts)
         await self._acquire_slot(deadline, name)
         try:
             while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
+                if (key := coordinator.reserved_key) is not None:
+                    raise KeyReserved(key)
                 if asyncio.get_running_loop().time() >= deadline:
                     raise Unavailable(f"{name}: timed out behind other transactions, and wrote nothing: try again")
         finally:

@@ -1,19 +1,24 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from copy import copy
 from random import Random
 from types import TracebackType
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self, TypeAlias
+
+from msgspec.structs import astuple
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Text, value_bytes, whole
+from aegis_replication._client.arguments import Text, key_range, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.spans import contains, range_query, scan_pages
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.enlistment import Enlistment
+from aegis_replication._client.transactions.ranges import Keyspace, Ranges
 from aegis_replication._client.transactions.resources import Resource
+from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -25,19 +30,25 @@ from aegis_replication.errors import (
     NotEverywhere,
     OutcomeUnknown,
     TransactionEnded,
+    Unavailable,
 )
 from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
     Batch,
     BatchResult,
+    CheckRange,
     Condition,
     Delete,
     KeyValue,
     Operation,
+    Page,
     Put,
+    Range,
+    keys_of,
     text_key,
 )
 from aegis_replication.state_machine.limits import incremented
+from aegis_replication.state_machine.message import NO_KEYS, Footprint
 
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
@@ -45,6 +56,8 @@ PAUSE_SECONDS_MAX: Final = 0.25
 # What errors call the requests of a transaction: its caller knows of no batch.
 READ: Final = "a read of the transaction"
 COMMIT: Final = "the transaction's commit"
+
+Found: TypeAlias = list[KeyValue | None]
 
 
 class GetMany(Protocol):
@@ -72,8 +85,8 @@ class Transaction:
             await tx.put("order/17", "teapot")
 
     The transaction commits at the end of its block. If the block raises, nothing is written. Reads go to the cluster
-    immediately and are repeatable. Writes are buffered until the commit and are visible to the transaction's own reads.
-    If another writer changed a key that was read, the commit writes nothing and raises Conflict.
+    immediately. Writes are buffered until the commit and are visible to the transaction's own reads.
+    If another writer changed a key or range that was read, the commit writes nothing and raises Conflict.
 
     Separate reads may see inconsistent values, from before and after another transaction. The commit then fails, but
     the block's code still runs with those values, so read related keys with one `get_many`. Reading and writing more
@@ -82,16 +95,23 @@ class Transaction:
     """
 
     __slots__ = (
+        "_begun_at",
+        "_conflict",
         "_deadline",
         "_enlistment",
         "_expiring",
         "_get_many",
         "_guards",
+        "_keyspace",
         "_log_keys",
         "_random",
+        "_ranges",
         "_read",
+        "_reserved",
         "_seconds",
         "_state",
+        "_submitted_at",
+        "_ticket",
         "_tries",
         "_write_batch",
         "_written",
@@ -105,6 +125,7 @@ class Transaction:
         timeout: float | None,
         random: Random,
         log_keys: Callable[[], Keys] | None = None,
+        keyspace: Keyspace | None = None,
     ) -> None:
         self._log_keys = log_keys
         self._get_many, self._write_batch = get_many, write
@@ -112,6 +133,11 @@ class Transaction:
         self._seconds = timeout  # for the whole transaction, from its first request on; None: each has the client's
         self._deadline: float | None = None  # by the loop's clock
         self._tries = 0  # that ended with a conflict
+        self._keyspace = keyspace
+        # From the first conflict on: the last conflict, the transaction's place in the queues, and the reserved keys.
+        self._conflict: Conflict | None = None
+        self._ticket: Ticket | None = None
+        self._reserved = NO_KEYS
         self._begin()
 
     def _begin(self) -> None:
@@ -124,6 +150,9 @@ class Transaction:
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._enlistment: Enlistment | None = None
+        self._ranges = Ranges()
+        self._begun_at: float | None = None  # the time of this attempt's first request
+        self._submitted_at: float | None = None
 
     @property
     def state(self) -> TransactionState:
@@ -139,7 +168,7 @@ class Transaction:
         """
         return (await self.get_many([key]))[0]
 
-    async def get_many(self, keys: Iterable[Text]) -> list[KeyValue | None]:
+    async def get_many(self, keys: Iterable[Text]) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
         Keys read for the first time form a consistent snapshot if they fit one shard's reply (1 MiB).
@@ -147,26 +176,104 @@ class Transaction:
         self._require_open()
         names = [text_key(key) for key in several("keys", keys)]
         missing = [*dict.fromkeys(name for name in names if name not in self._read and name not in self._written)]
+        if self._ranges.cleared:
+            missing = [name for name in missing if not self._ranges.is_cleared(name)]
+        await self._fetch(missing)
+        return [self._shown(name) for name in names]
+
+    async def _fetch(self, missing: Sequence[bytes]) -> None:
+        """Read keys from the cluster, and record them for validation."""
         if missing:
             self._require_capacity(len(missing))
             attempt = self._tries
             try:
-                found = await self._get_many(missing, READINGS[QUORUM], self._time_left(), name=READ)
+                found = await self._get_many([*missing], READINGS[QUORUM], self._time_left(), name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
-            if attempt != self._tries:
-                raise TransactionEnded(TransactionState.ABORTED.value)
-            self._require_open()
+            self._require_attempt(attempt)
             for name, item in zip(missing, found, strict=True):
                 self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
-        return [self._shown(name) for name in names]
 
     def _shown(self, name: bytes) -> KeyValue | None:
         """Return what this transaction sees at a key that it has read or written."""
         if name not in self._written:
-            return self._read[name]
+            return None if self._ranges.cleared and self._ranges.is_cleared(name) else self._read[name]
         value = self._written[name]
         return None if value is None else KeyValue(name, value, 0)
+
+    # --- ranges ---
+
+    async def list(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1_000,
+        cursor: bytes | None = None,
+        reverse: bool = False,
+    ) -> Page:
+        """Return one page of a range, including this transaction's writes. The arguments are those of `Client.list`.
+
+        If another writer adds, changes or removes a key in the part of the range that the page covers, the commit
+        raises Conflict.
+        """
+        return await self._page(range_query(key_range(prefix, start, end), limit, reverse, cursor))
+
+    async def scan(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1_000,
+        reverse: bool = False,
+    ) -> AsyncIterator[KeyValue]:
+        """Iterate over a range in pages of `limit` keys, each of which is read and validated as by `list`.
+
+        A write made during the iteration appears only if its page has not been fetched yet.
+        """
+        async for item in scan_pages(range_query(key_range(prefix, start, end), limit, reverse), self._page):
+            yield item
+
+    async def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
+        """Return the number of keys in a range, including this transaction's writes.
+
+        If another writer changes any key of the range, the commit raises Conflict.
+        """
+        keyspace, attempt, span = self._open_keyspace(), self._tries, key_range(prefix, start, end)
+        exists = {name: value is not None for name, value in self._written.items() if contains(span, name)}
+        replaced = [name for name in exists if not self._ranges.is_cleared(name)]
+        stored = await self._ranges.count(keyspace, span, self._time_left)
+        self._require_attempt(attempt)
+        self._require_capacity(0)
+        await self._fetch([name for name in replaced if name not in self._read])
+        return max(stored - sum(self._read[name] is not None for name in replaced), 0) + sum(exists.values())
+
+    async def delete_range(
+        self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None
+    ) -> int:
+        """Remove all keys of a range when the transaction commits, and return their `count`.
+
+        Raises InvalidArgument if no range is given; `start=""` removes everything.
+        """
+        if prefix is None and start is None and end is None:
+            raise InvalidArgument("no range was named: give prefix= or start= and end= (start='' for everything)")
+        span = key_range(prefix, start, end)
+        if total := await self.count(prefix=prefix, start=start, end=end):
+            self._require_capacity(1)
+            self._ranges.cleared.append(span)
+            for name in [name for name in self._written if contains(span, name)]:
+                del self._written[name]
+        return total
+
+    async def _page(self, query: Range) -> Page:
+        """Return the first page of `query` as this transaction sees it."""
+        attempt = self._tries
+        page = await self._ranges.page(self._open_keyspace(), query, self._written, self._time_left)
+        self._require_attempt(attempt)
+        self._require_capacity(0)
+        return page
 
     # --- writes ---
 
@@ -263,10 +370,11 @@ class Transaction:
         OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._require_open()
-        if not self._written and not self._enlistment and len(self._read) <= 1:  # a single read needs no validation
+        if not (self._written or self._ranges.cleared or self._enlistment or self._has_several_reads()):
             self._state = TransactionState.COMMITTED
+            self._release()
             return
-        self._state = TransactionState.COMMITTING
+        self._state, is_conflict = TransactionState.COMMITTING, False
         try:
             await (self._enlistment.commit(self._submit) if self._enlistment else self._submit())
         except NotEverywhere:  # committed on a majority, although not applied by every voter
@@ -275,19 +383,23 @@ class Transaction:
         except (OutcomeUnknown, asyncio.CancelledError):
             self._state = TransactionState.UNKNOWN
             raise
-        except BaseException:
-            self._state = TransactionState.ABORTED
+        except BaseException as error:
+            self._state, is_conflict = TransactionState.ABORTED, isinstance(error, Conflict)
             raise
+        finally:
+            if not is_conflict:  # a retry that lost its turn would disturb the next owner
+                self._release()
         self._state = TransactionState.COMMITTED
 
     async def _submit(self, decision: Batch | None = None) -> None:
         """Send the writes as one batch, conditional on the versions that were read. `decision` joins that batch."""
-        if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
+        self._submitted_at = asyncio.get_running_loop().time()
+        if self._deadline is not None and self._submitted_at >= self._deadline:
             raise DeadlineExceeded(
                 f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
                 "again, or give it a longer timeout"
             )
-        operations: list[Operation] = [
+        operations = self._ranges.operations() + [
             Delete(name) if value is None else self._expiring.get(name) or Put(name, value)
             for name, value in self._written.items()
         ]
@@ -299,6 +411,8 @@ class Transaction:
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
+        if self._ticket is not None:
+            operations += self._ticket.priorities()
         try:
             command = Batch(tuple(operations), tuple(conditions))
             result: BatchResult = await self._write_batch(command, None, self._time_left(), name=COMMIT)
@@ -306,18 +420,20 @@ class Transaction:
             raise _too_large(error, "a transaction") from None
         if not result:
             assert result.failed is not None, "a batch that was not carried out names no condition"
-            self._guards.check((command.conditions + command.operations)[result.failed])
-            raise Conflict(conditions[result.failed].key)
+            failed = (command.conditions + command.operations)[result.failed]
+            self._guards.check(failed)
+            raise _conflict_at(failed)
 
     async def rollback(self) -> None:
         """End the transaction without writing anything. Does nothing if it has ended already."""
         if self._state is TransactionState.PREPARING:
             self._state = TransactionState.ABORTED
+            self._release()
             if self._enlistment:
                 await self._enlistment.rollback()
 
     async def next_attempt(self, error: Exception) -> "Transaction":
-        """If another client's write caused `error`, pause and return a new transaction with the same deadline.
+        """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
@@ -333,23 +449,54 @@ class Transaction:
 
         All tasks and threads of the failed attempt must have ended: their later writes would join the new attempt.
         """
+        if self._conflict is not None and isinstance(error, DeadlineExceeded | Unavailable | OutcomeUnknown):
+            error.args = (f"{error} (attempt {self._tries + 1}, after a conflict on key {self._conflict.key[:60]!r})",)
         if self._state is not TransactionState.ABORTED:
             raise error
-        if not isinstance(error, Conflict) and (isinstance(error, AegisError) or not await self._is_outdated()):
+        keys = self._keys_to_reserve()
+        if isinstance(error, Conflict):
+            self._conflict = error
+        elif isinstance(error, AegisError) or not await self._is_outdated():
             raise error
         self._tries += 1
-        pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
-        left = self._time_left()
-        if left is not None and left <= pause:
-            raise error
-        await asyncio.sleep(pause)
+        if not await self._reserve(keys):
+            pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
+            if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time() + pause:
+                raise error
+            await asyncio.sleep(pause)
         self._begin()
 
+    def _keys_to_reserve(self) -> Footprint:
+        """Return what this attempt has accessed, together with the earlier attempts unless that is too much."""
+        own = (self._read, self._written, self._ranges.scanned, self._ranges.cleared)
+        earlier = astuple(self._reserved)
+        if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
+            earlier = astuple(NO_KEYS)
+        return Footprint(*[tuple(dict.fromkeys([*old, *new])) for old, new in zip(earlier, own, strict=True)])
+
+    async def _reserve(self, keys: Footprint) -> bool:
+        """Wait until `keys` are reserved for the next attempt. Return False on timeout, or if that is impossible."""
+        if self._keyspace is None or self._begun_at is None:
+            return False
+        self._ticket, self._reserved = self._ticket or Ticket(), keys
+        work_seconds = (self._submitted_at or asyncio.get_running_loop().time()) - self._begun_at
+        return await self._keyspace.reserve(self._ticket, keys, work_seconds, self._time_left())
+
+    def _release(self) -> None:
+        """Release the reservations of this attempt."""
+        if self._ticket is not None:
+            self._ticket.release()
+
+    def _has_several_reads(self) -> bool:
+        """Return whether the reads may show different moments. A single read needs no validation."""
+        return len(self._read) + len(self._ranges.checks) > 1
+
     async def _is_outdated(self) -> bool:
-        """Ask whether a key that was read has surely changed since; False if the cluster doesn't answer."""
-        if len(self._read) <= 1:
+        """Return whether a key or range that was read has changed since; False if the cluster doesn't answer."""
+        if not self._has_several_reads():
             return False
         self._written.clear()
+        self._ranges.cleared.clear()
         try:
             await self._submit()
         except Conflict:
@@ -376,20 +523,45 @@ class Transaction:
         if self._state is not TransactionState.PREPARING:
             raise TransactionEnded(self._state.value)
 
+    def _require_attempt(self, attempt: int) -> None:
+        """Raise TransactionEnded if the attempt with this number ended during a read."""
+        if attempt != self._tries:
+            raise TransactionEnded(TransactionState.ABORTED.value)
+        self._require_open()
+
+    def _open_keyspace(self) -> Keyspace:
+        """Return the access to ranges. Raises TransactionEnded after the commit or a rollback."""
+        self._require_open()
+        if self._keyspace is None:
+            raise InvalidArgument("this transaction has no client: create it with db.transaction()")
+        return self._keyspace
+
     def _require_capacity(self, more: int) -> None:
         """Raise LimitExceeded if `more` keys are too many for one commit."""
-        count = len(self._read) + len(self._written) + more
+        count = len(self._read) + len(self._written) + len(self._ranges) + more
         if count > OPERATIONS_PER_BATCH_MAX:
             raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
 
     def _time_left(self) -> float | None:
         """Return the timeout of the next request; None for the client's default."""
+        now = asyncio.get_running_loop().time()
+        self._begun_at = self._begun_at or now
         if self._seconds is None:
             return None
-        now = asyncio.get_running_loop().time()
         if self._deadline is None:
             self._deadline = now + self._seconds
         return max(self._deadline - now, 0.001)  # a request that is late already ends at once, and says why
+
+
+def _conflict_at(failed: Condition | Operation) -> Conflict:
+    """Return the error for the condition or range check that failed at the commit."""
+    if not isinstance(failed, CheckRange):
+        return Conflict(keys_of(failed)[0])
+    end = "the last" if failed.end is None else repr(failed.end[:60])
+    why = (
+        f"the keys from {failed.start[:60]!r} to {end} were changed by another writer since this transaction read them"
+    )
+    return Conflict(failed.start, why)
 
 
 def _too_large(error: LimitExceeded, what: str) -> LimitExceeded:

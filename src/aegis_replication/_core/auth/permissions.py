@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Describe, decode_management
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
+from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
 from aegis_replication.state_machine.coordination import (
@@ -99,6 +100,8 @@ class Permissions:
             name = request.name.encode()
             level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
             return "" if allowed.has(name) else f"{level} on {_shown(name)}"
+        if kind == wire.RESERVE:
+            return _lacking_for_keys(rights, decode_reserve(body)) if rights.read.prefixes else "read on any keys"
         if kind == wire.ACCESS:
             change = decode_access(body).change
             if isinstance(change, GrantRole | RevokeRole) and (prefix := change.role.prefix):
@@ -151,7 +154,7 @@ def _check_owner(rights: Rights, owner: bytes) -> Denial | None:
     return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 
-def _lacking_for_keys(rights: Rights, asked: Message | None) -> str:
+def _lacking_for_keys(rights: Rights, asked: Message | Reserve | None) -> str:
     """Return the role that a user lacks for the keys and ranges of a command or query; "" if it lacks none."""
     touched = NO_KEYS if asked is None else asked.footprint()  # None opens a session
     for level, allowed, keys, spans in (

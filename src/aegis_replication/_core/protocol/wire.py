@@ -67,6 +67,7 @@ HELLO: Final = 255
 
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
 TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, leases and expiring keys
+RESERVES_KEYS: Final = 1 << 14  # knows RESERVE
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -111,6 +112,7 @@ def _add(kind: RequestKind) -> int:
 
 
 _OBJECTS: Final = Feature(SERVES_OBJECTS, "objects")
+_RESERVATIONS: Final = Feature(RESERVES_KEYS, "reservations")
 _USERS: Final = Feature(CHECKS_ACCESS, "users")
 
 COMMAND = _add(RequestKind(16, "a write", "machine", large=True, mutates=True))
@@ -126,6 +128,7 @@ OBJECT_QUERY = _add(RequestKind(26, "a read of objects", "objects", large=True, 
 LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS))
 ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS))
 SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
+RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS))
 
 
 def routed_to(*routes: Route) -> tuple[int, ...]:

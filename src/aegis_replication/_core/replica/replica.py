@@ -31,8 +31,9 @@ from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.replica.watches import Watches
-from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._core.transactions.lock_waits import LockWaits, decode_command
 from aegis_replication._core.transactions.participant import intents_of
+from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.errors import (
     ChangePending,
     ChangeRefused,
@@ -76,6 +77,7 @@ class Replica:
         "proposals",
         "raft",
         "reads",
+        "reservations",
         "sending",
         "snapshot_flow",
         "snapshots",
@@ -186,11 +188,13 @@ class Replica:
         )
         self.administration = Administration(self.raft, addresses)
         self.backups = Backups(self.raft, self.snapshots)
+        self.reservations = Reservations(self)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: self.backups,
             wire.ACCESS: AccessChanges(self.raft),
             wire.ADMIN: self.administration,
+            wire.RESERVE: self.reservations,
         }
         # The kinds whose service may have pending requests. The other services aren't polled.
         self._pending_kinds: set[int] = set()
@@ -199,6 +203,11 @@ class Replica:
     def applied(self) -> LogIndex:
         """The last entry whose effect the machine shows."""
         return self.commands.applied
+
+    @property
+    def last_admitted(self) -> LogIndex:
+        """The entry in which the commands admitted so far are expected."""
+        return self.raft.log.last_index + bool(self.intake.commands)
 
     @property
     def halted(self) -> str:
@@ -275,7 +284,11 @@ class Replica:
             effects.replies.append(self._disk_full_reply(caller))
             return
         add = self.intake.add
-        if self.ticker is not None and (command := checked[3]) is not None and command.needs_tracking:
+        if (
+            self.ticker is not None
+            and (command := checked[3]) is not None
+            and (command.needs_tracking or command.needs_new_format)
+        ):
             if failure := self.ticker.admit(command):
                 effects.replies.append(reply_with(caller, *failure))
                 return
@@ -283,8 +296,21 @@ class Replica:
                 add = self.intake.add_reserved
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
+        if (
+            self.reservations.active
+            and self.ticker
+            and self.reservations.hold_back(checked, body, caller, effects.replies)
+        ):
+            return
         if reason := add(body, caller, self.commands.applied):
             effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
+
+    def admit(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
+        """Queue a command that was checked and held back for the next entry, or refuse it."""
+        if self.full:
+            replies.append(self._disk_full_reply(caller))
+        elif reason := self.intake.add(body, caller, self.commands.applied):
+            replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
     def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""
@@ -487,10 +513,13 @@ class Replica:
         for waiter in waits.take_ready(effects.replies):
             if waiter.is_read:
                 self.reads.resume(waiter)
-            elif self.full:
-                effects.replies.append(self._disk_full_reply(waiter.caller))
-            elif reason := self.intake.add(waiter.body, waiter.caller, self.commands.applied):
-                effects.replies.append(reply_with(waiter.caller, wire.OVERLOADED, reason))
+            elif not (
+                self.reservations.active
+                and self.reservations.hold_back(
+                    decode_command(waiter.body), waiter.body, waiter.caller, effects.replies
+                )
+            ):
+                self.admit(waiter.body, waiter.caller, effects.replies)
 
     def _note_members(self, effects: Effects) -> None:
         """Tell the host of new members and of a new configuration."""

@@ -61,7 +61,9 @@ class Ticker:
         self.due_ms = inf  # when `advance` must be called at the latest
 
     def admit(self, command: Message) -> Failure | None:
-        """Queue what must precede a client's command that needs tracking. Return a Failure if that isn't possible."""
+        """Queue what must precede a command of the new entry format. Return a Failure if that isn't possible."""
+        if not command.needs_tracking:
+            return self._explain_old_format() if self._replica.raft.configuration.format < FORMAT_COORDINATION else None
         if self._machine.tracked is None:
             return self.start_tracking()
         # Without a clock, no Tick is needed: the clock will start later, from the reading that this command sees.
@@ -85,7 +87,8 @@ class Ticker:
         """Return the refusal that names the members which keep the group at an older entry format."""
         raft = self._replica.raft
         members, infos = sorted(raft.configuration.members), raft.peer_infos
-        what = f"watches, leases and expiring keys need entry format {FORMAT_COORDINATION} on all members"
+        features = "watches, leases, expiring keys, snapshots and ranges in transactions"
+        what = f"{features} need entry format {FORMAT_COORDINATION} on all members"
         if old := [node for node in members if node in infos and infos[node].format_highest < FORMAT_COORDINATION]:
             return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
         if absent := [node for node in members if node not in infos]:

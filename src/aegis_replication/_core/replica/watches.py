@@ -17,13 +17,14 @@ from aegis_replication.state_machine.coordination import (
     Changes,
     Header,
     LeasePage,
+    PastResult,
     Selection,
     TrackingReport,
 )
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.txn import TxnResult
 
-REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, LeasePage, TrackingReport, TxnResult, Failure))
+REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, PastResult, LeasePage, TrackingReport, TxnResult, Failure))
 """The types of the results that pass through `Watches.review`."""
 
 PARKED: Final = object()

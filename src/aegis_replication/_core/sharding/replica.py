@@ -182,6 +182,7 @@ class ShardReplica(Replica):
     def _send_back_commands(self, effects: Effects) -> None:
         """Refuse the commands that are in no entry yet, and all requests that wait for locks."""
         self.commands.refuse_waiting(_send_again, effects)
+        effects.replies.extend(map(_send_again, self.reservations.fail_pending(effects.replies)))
         if self.waits is not None:
             effects.replies.extend(_send_again(waiter.caller) for waiter in self.waits.take_all())
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId, SessionId
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
@@ -64,6 +64,11 @@ class Prepare(Message, frozen=True, tag=8):
         """Whether the part needs tracking."""
         return self.part.needs_tracking
 
+    @property
+    def needs_new_format(self) -> bool:
+        """Whether the part needs the entry format FORMAT_COORDINATION."""
+        return self.part.needs_new_format
+
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""
         return self.part.footprint()
@@ -87,6 +92,11 @@ class Commit(Message, frozen=True, tag=9):
         """Whether the part needs tracking."""
         return self.part.needs_tracking
 
+    @property
+    def needs_new_format(self) -> bool:
+        """Whether the part needs the entry format FORMAT_COORDINATION."""
+        return self.part.needs_new_format
+
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""
         return self.part.footprint()
@@ -94,6 +104,25 @@ class Commit(Message, frozen=True, tag=9):
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the part."""
         self.part.validate(limits)
+
+
+class Defer(Message, frozen=True, tag=63):
+    """Replaces a Commit that would write the reserved `key`. Result: the Vote "locked", whose results hold the key.
+
+    The refusal goes through the log, so that the session answers instead if an earlier copy of the Commit was applied.
+    """
+
+    key: bytes
+
+    result = Vote
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the command has no effect."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand("only a leader logs a Defer, in place of a Commit")
 
 
 class Resolve(Message, frozen=True, tag=10):

@@ -99,6 +99,13 @@ class Coordinator:
         """Whether the primary shard has answered that the transaction is committed."""
         return self.anchor in self._votes and self._votes[self.anchor].verdict == "committed"
 
+    @property
+    def reserved_key(self) -> bytes | None:
+        """The key whose reservation by an older transaction has stopped this attempt, or None."""
+        return next(
+            (vote.results[0] for vote in self._votes.values() if vote.verdict == "locked" and vote.results), None
+        )
+
     def end(self) -> list[Step]:
         """Return the steps that release the locks of this attempt. No further round of it may be sent."""
         if self.is_in_doubt:

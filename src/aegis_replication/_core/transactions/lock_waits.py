@@ -41,6 +41,11 @@ _QUERY: Final = msgspec.msgpack.Decoder(Query | Select)
 _NOTABLE: Final = frozenset((Failure, Vote))
 
 
+def decode_command(body: bytes) -> Any:
+    """Return the session, sequence, floor and command of a waiter."""
+    return _COMMAND.decode(body)
+
+
 class Waiter(msgspec.Struct, gc=False):
     """A request that waits. It has had no effect so far."""
 

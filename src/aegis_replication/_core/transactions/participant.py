@@ -13,6 +13,7 @@ from aegis_replication._core.transactions.commands import (
     ITEMS_MAX,
     Commit,
     Decide,
+    Defer,
     Forget,
     Prepare,
     Resolve,
@@ -44,6 +45,7 @@ _FORMAT_WITH_INTENTS: Final = 2
 _LOCKED: Final = "locked by transaction "
 _CROWDED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
 _EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
+_DUE_KEYS_EXAMINED: Final = 100  # for a range lock. Replicated state depends on it: never change it.
 _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
 
@@ -76,6 +78,7 @@ class Participant(KeyValueMachine):
         self._handlers |= {
             Prepare: self._prepare,
             Commit: self._commit,
+            Defer: lambda command: Vote("locked", (command.key,)),
             Resolve: self._resolve,
             Forget: self._forget,
             Decide: self._decide,
@@ -117,7 +120,9 @@ class Participant(KeyValueMachine):
         holder = self.intents.holder(wanted)
         if holder is None:
             return None
-        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, which shard {primary_of(holder)} has to decide")
+        key = wanted.contested_key(self.intents.locks[holder])[:_KEY_BYTES_SHOWN]
+        why = f"which shard {primary_of(holder)} has to decide (conflict on key {key!r})"
+        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, {why}")
 
     # --- two-phase commit ---
 
@@ -130,7 +135,7 @@ class Participant(KeyValueMachine):
         locks = locks_of(command)
         if refusal := self._refusal(locks):
             return refusal if command.may_wait else Vote("locked")
-        if any(map(self.is_key_locked, self._due_among(locks.read))):  # overlapping readers could keep it alive
+        if any(map(self.is_key_locked, self._due_among(locks))):  # overlapping readers could keep it alive
             return _EXPIRING if command.may_wait else Vote("locked")
         version = self._revision + 1
         result = yield from self._batch(command.part, is_trial=True)
@@ -168,16 +173,19 @@ class Participant(KeyValueMachine):
             intent = self.intents.release(transaction)
             if is_committed:
                 yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
-            if due := self._due_among(chain(locks.read, locks.written)):
+            if due := self._due_among(locks):
                 yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
             yield len(intent.prepare.part.operations)
         self._choose_handlers()
         return before - len(self.intents.prepared)
 
-    def _due_among(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return those of `keys` whose expiry has been reached, in key order."""
+    def _due_among(self, locks: LockSet) -> list[bytes]:
+        """Return the keys under `locks` whose expiry has been reached, in key order."""
         if self.tracked is None or not 0 < self.tracked.next_expiry_ms() <= self.now_ms:
             return []
+        keys = locks.read | locks.written
+        if locks.scanned:
+            keys.update(filter(locks.is_scanning, islice(self.tracked.due_keys(self.now_ms), _DUE_KEYS_EXAMINED)))
         return sorted(key for key in keys if 0 < expiry_of(self.store.get(key))[1] <= self.now_ms)
 
     def _forget(self, command: Forget) -> None:
@@ -203,7 +211,7 @@ class Participant(KeyValueMachine):
         intents, rows = self.intents, []
         for transaction in _chosen(intents.prepared, query.only):
             held = intents.locks[transaction]
-            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared)]
+            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared + held.scanned)]
             shown = tuple(key[:_KEY_BYTES_SHOWN] for key in nsmallest(_KEYS_SHOWN, keys))
             rows.append(UnsettledPart(transaction, intents.prepared[transaction].since_ms, (), len(keys), shown))
         for transaction in _chosen(intents.records, query.only):

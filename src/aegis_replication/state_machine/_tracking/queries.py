@@ -4,22 +4,25 @@ Results hold items and rows as stored tuples, which clients decode as WholeItem 
 """
 
 from collections.abc import Callable, Iterator
-from heapq import merge
 from itertools import islice
 from typing import Any, Final
 
+from aegis_replication.state_machine._reading import READERS
 from aegis_replication.state_machine._tracking.history import row_bytes
+from aegis_replication.state_machine._tracking.past import PastStore
 from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState, TrackingMachine
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage
 from aegis_replication.state_machine.coordination import (
     ANY_OWNER,
+    AsOf,
     ChangePage,
     Changes,
     Header,
     LeaseKeys,
     LeasePage,
     Leases,
+    PastResult,
     Select,
     Selection,
     TrackingReport,
@@ -43,6 +46,7 @@ class TrackingQueries:
         """Return the handler of each query."""
         return {
             Select: self._select,
+            AsOf: self._as_of,
             Changes: self._changes,
             Leases: self._leases,
             LeaseKeys: self._lease_keys,
@@ -78,14 +82,20 @@ class TrackingQueries:
     def _items_at(
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int
     ) -> Iterator[tuple[bytes, Stored]]:
-        """Iterate over a range as of `revision`. A key that has changed since has the item before its first change."""
-        former: dict[bytes, Stored | None] = {}
-        for _, _, key, before, _, _ in state.history.rows.since(revision + 1):
-            state.scanned_rows += 1
-            if start <= key and (end is None or key < end) and key not in former:
-                former[key] = before
-        unchanged = (pair for pair in self._machine.store.items(start, end) if pair[0] not in former)
-        return merge(unchanged, ((key, item) for key in sorted(former) if (item := former[key])))
+        """Iterate over a range as of `revision`."""
+        return PastStore(self._machine.store, state, revision).items(start, end)
+
+    def _as_of(self, query: AsOf) -> PastResult | Failure:
+        """Answer a query as of a revision."""
+        state, current = self._machine.tracked, self._machine.revision
+        if state is None:
+            return NOT_TRACKED
+        if failure := _check_retained(state, query.history_id, query.revision):
+            return failure
+        if query.revision > current:
+            return Failure(BEHIND, f"revision {query.revision} is ahead of this replica, which is at {current}")
+        past = PastStore(self._machine.store, state, query.revision)
+        return PastResult(self._header(), READERS[type(query.query)](past, query.query))
 
     def _changes(self, query: Changes) -> ChangePage | Failure:
         """Return a page of the changes in a range, and the position of the first row that was not examined."""

@@ -1,0 +1,90 @@
+"""Range reads that a commit can validate, and reservations, with or without shards."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Protocol
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import Result
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.shards import _ask_each, _deadline
+from aegis_replication._client.spans import contains, covered, intersection
+from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication._client.transactions.transaction import READ
+from aegis_replication.state_machine.commands import CheckRange, KeyValue, Page, Range, Summarize
+from aegis_replication.state_machine.message import Footprint, Span
+
+
+class OnLayout(Protocol):
+    """Runs a call on a client's newest layout. A cluster without shards has a layout of one group."""
+
+    async def __call__(
+        self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str
+    ) -> Result:
+        """Return `attempt(layout, seconds)`, repeating it after a split. `name` is used in errors."""
+
+
+class ClusterKeyspace:
+    """The Keyspace of a client's transactions."""
+
+    __slots__ = ("_on_layout",)
+
+    def __init__(self, on_layout: OnLayout) -> None:
+        self._on_layout = on_layout
+
+    async def page(self, query: Range, timeout: float | None) -> tuple[Page, list[CheckRange]]:
+        """Return the first page of `query`, and the checks that validate it."""
+        return await self._on_layout(partial(read_page, query, READ), timeout, READ)
+
+    async def count(self, span: Span, timeout: float | None) -> list[CheckRange]:
+        """Return the checks that validate `span`. Their counts add up to its number of keys."""
+        return await self._on_layout(partial(count_keys, span, READ), timeout, READ)
+
+    async def reserve(self, ticket: Ticket, keys: Footprint, work_seconds: float, timeout: float | None) -> bool:
+        """Reserve `keys` with `Ticket.acquire`, and return whether that succeeded."""
+
+        async def attempt(layout: Layout, seconds: float) -> bool:
+            """Reserve the keys in the shards of `layout`."""
+            parts = layout.divide(keys)
+            return bool(parts) and await ticket.acquire(layout.groups, parts, work_seconds, _deadline(seconds))
+
+        return await self._on_layout(attempt, timeout, READ)
+
+
+async def read_page(query: Range, name: str, layout: Layout, seconds: float) -> tuple[Page, list[CheckRange]]:
+    """Return the first page of `query` over all shards, and the checks that validate it."""
+    merge, items, deadline = layout.merge_for(query), list[KeyValue](), _deadline(seconds)
+    replies: list[tuple[GroupId, Range, Page]] = []
+    while (page := merge.page(items, query.limit)) is None:
+        requests = merge.requests(query.limit - len(items))
+        pages = await _ask_each(layout, requests, READINGS[QUORUM], deadline, name)
+        replies += [(shard, requests[shard], pages[shard]) for shard in pages]
+        items += merge.add(pages)
+    shown = covered(query, page.cursor)
+    # Each reply has its own check, even an empty one: a write between two replies may be older than the later one's
+    # newest key. Keys beyond the merged page are left out, so that changes to them cause no conflict.
+    return page, [
+        _check_of(layout, shard, span, reply)
+        for shard, request, reply in replies
+        if (span := intersection(shown, covered(request, reply.cursor)))
+    ]
+
+
+def _check_of(layout: Layout, shard: GroupId, span: Span, reply: Page) -> CheckRange:
+    """Return the check that `span` is still as one reply of `shard` showed it."""
+    versions = [item.version for item in reply.items if contains(span, item.key)]
+    return CheckRange(shard, layout.map[shard].generation, *span, len(versions), max(versions, default=0))
+
+
+async def count_keys(span: Span, name: str, layout: Layout, seconds: float) -> list[CheckRange]:
+    """Count the keys of `span` in parts, and return a check for each part."""
+    requests, deadline = dict.fromkeys(layout.ids_of_range(*span), Summarize(*span)), _deadline(seconds)
+    checks = []
+    while requests:
+        for shard, part in (await _ask_each(layout, requests, READINGS[QUORUM], deadline, name)).items():
+            start, end = requests.pop(shard).start, span[1] if part.cursor is None else part.cursor
+            checks.append(CheckRange(shard, layout.map[shard].generation, start, end, part.count, part.newest))
+            if part.cursor is not None:
+                requests[shard] = Summarize(part.cursor, span[1])
+    return checks

@@ -1,0 +1,181 @@
+"""Read-only views of all shards at one point of the serial order."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Self, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.arguments import several
+from aegis_replication._client.arguments import Result, Text, key_range, seconds_until
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.shards import _deadline, read_keys
+from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
+from aegis_replication._client.transactions.transaction import Found, Write
+from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Batch, KeyValue, MarkRevision, Page, Range, text_key
+from aegis_replication.state_machine.coordination import AsOf
+from aegis_replication.state_machine.message import Span
+
+_OPEN: Final = "snapshot"
+_READ: Final = "a read of the snapshot"
+
+_Marks: TypeAlias = dict[Shard, tuple[int, int]]
+"""The history id and the revision of each shard."""
+
+
+class Snapshot:
+    """A consistent, read-only view of the keys. Create one with `db.snapshot()`.
+
+        async with db.snapshot(prefix="account/") as view:
+            total = sum([int(item.value) async for item in view.scan()])
+
+    All reads show the moment at which the block was entered, in all shards, while writers continue. Once the history
+    of changes no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
+    InvalidArgument, and omitted bounds default to those of that range.
+    """
+
+    __slots__ = ("_marks", "_on_layout", "_span", "_timeout", "_write")
+
+    def __init__(self, on_layout: OnLayout, write: Write, span: Span, timeout: float) -> None:
+        self._on_layout, self._write, self._span, self._timeout = on_layout, write, span, timeout
+        self._marks: _Marks = {}  # empty outside the block
+
+    async def get(self, key: Text) -> KeyValue | None:
+        """Return the value of `key` with its version, or None if the key was absent."""
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Text]) -> Found:
+        """Return a list with the value and version of each of `keys`, in their order; None for absent ones."""
+        names = [text_key(key) for key in several("keys", keys)]
+        for name in names:
+            if not contains(self._span, name):
+                raise _outside(f"key {name[:60]!r}")
+        return await self._read(partial(read_keys, names, READINGS[QUORUM], _READ))
+
+    async def list(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1_000,
+        cursor: bytes | None = None,
+        reverse: bool = False,
+    ) -> Page:
+        """Return one page of a range. The arguments are those of `Client.list`."""
+        return await self._page(range_query(self._range(prefix, start, end), limit, reverse, cursor))
+
+    async def scan(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1_000,
+        reverse: bool = False,
+    ) -> AsyncIterator[KeyValue]:
+        """Iterate over a range, fetching `limit` keys at a time. The arguments are those of `Client.scan`."""
+        async for item in scan_pages(range_query(self._range(prefix, start, end), limit, reverse), self._page):
+            yield item
+
+    async def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
+        """Return the number of keys in a range."""
+        span = self._range(prefix, start, end)
+        if not self._has_keys(span):
+            return 0
+        return sum(part.count for part in await self._read(partial(count_keys, span, _READ)))
+
+    async def __aenter__(self) -> Self:
+        if self._marks:
+            raise InvalidArgument("this snapshot is open already: call db.snapshot() for another one")
+        deadline = _deadline(self._timeout)
+        while not self._marks:
+            with suppress(Conflict):  # a shard has split, and the client has learned the new layout
+                self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._marks = {}
+
+    async def _mark(self, layout: Layout, seconds: float) -> _Marks:
+        """Read the revisions of all shards concerned in one transaction, which locks the range until it commits."""
+        shards = [layout.map[shard] for shard in layout.ids_of_range(*self._span)]
+        batch = Batch(tuple(MarkRevision(shard.id, shard.generation, *self._span) for shard in shards))
+        try:
+            done = await self._write(batch, QUORUM, seconds, name=_OPEN)
+        except OutcomeUnknown as error:  # the batch writes nothing
+            raise DeadlineExceeded(f"{_OPEN}: {error.why}") from None
+        return dict(zip(shards, done.results, strict=True))
+
+    def _range(self, prefix: Text | None, start: Text | None, end: Text | None) -> Span:
+        """Return the range that the arguments of a read name."""
+        first, after = key_range(prefix, start, end)
+        if prefix is not None:
+            return first, after
+        return self._span[0] if start is None else first, self._span[1] if end is None else after
+
+    def _has_keys(self, span: Span) -> bool:
+        """Return whether `span` can hold any key. Raises InvalidArgument if it exceeds the snapshot's range."""
+        if not contains(span, span[0]):
+            return False
+        if intersection(span, self._span) != span:
+            raise _outside(f"a part of the range from {span[0][:60]!r}")
+        return True
+
+    async def _page(self, query: Range) -> Page:
+        """Return the first page of `query`."""
+        if not self._has_keys((query.start, query.end)):
+            return Page((), None)
+        page, _ = await self._read(partial(read_page, query, _READ))
+        return page
+
+    async def _read(self, read: Callable[[Layout, float], Awaitable[Result]]) -> Result:
+        """Run `read` on a layout whose shards answer as of the snapshot."""
+        if not (marks := self._marks):
+            raise InvalidArgument("this snapshot is not open: read it inside its `with` block")
+        try:
+            return await self._on_layout(lambda layout, left: read(_past(layout, marks), left), self._timeout, _READ)
+        except Compacted as error:
+            error.args = (
+                "the snapshot is older than the history of changes: take a new one, or keep a longer history",
+            )
+            raise
+
+
+class _PastReply(msgspec.Struct, array_like=True):
+    """A PastResult whose fields are still encoded."""
+
+    header: msgspec.Raw
+    result: msgspec.Raw
+
+
+class _PastGroup(Group):
+    """A group that answers queries as of one revision. It supports only `ask` and `get_many`."""
+
+    def __init__(self, group: Group, history_id: int, revision: int) -> None:
+        self._group, self._as_of = group, partial(AsOf, history_id, revision)
+
+    async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
+        """Return the reply body that `query` had at the revision."""
+        body = await self._group.ask(self._as_of(query), reading, seconds, name)
+        return bytes(msgspec.msgpack.decode(body, type=_PastReply).result)
+
+
+def _past(layout: Layout, marks: _Marks) -> Layout:
+    """Return `layout` as of `marks`. A shard that was split off since has inherited the history of its keys."""
+    parts = {part.id: mark for shard, mark in marks.items() for part in layout.map.shards_within(shard)}
+    return Layout(layout.map, {shard: _PastGroup(layout.groups[shard], *mark) for shard, mark in parts.items()})
+
+
+def _outside(what: str) -> InvalidArgument:
+    """Return the error for a read beyond the range of a snapshot."""
+    return InvalidArgument(f"{what} is outside this snapshot: give db.snapshot() a wider range, or none")

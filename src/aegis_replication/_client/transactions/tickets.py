@@ -1,0 +1,85 @@
+"""The client's side of reservations, which keep a transaction from losing conflicts forever."""
+
+import asyncio
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX
+from aegis_replication._core.transactions.reservations import POLL_MS, Reserve, Standing
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine.commands import Priority
+from aegis_replication.state_machine.message import Footprint
+
+_RELEASE_SECONDS: Final = 1.0
+_STANDING: Final = msgspec.msgpack.Decoder(Standing)
+
+
+class Ticket:
+    """The age of one transaction, and its reservations in any number of shards."""
+
+    __slots__ = ("_asked", "_owner", "_since_us")
+
+    def __init__(self) -> None:
+        self._owner = secrets.randbits(63)
+        self._since_us = 0  # assigned by the first leader that is asked
+        self._asked: dict[GroupId, Group] = {}
+
+    def priorities(self) -> list[Priority]:
+        """Return the operations that must end the transaction's batch, so that it passes its own reservations."""
+        return [Priority(shard, self._since_us, self._owner) for shard in self._asked]
+
+    async def acquire(
+        self, groups: Mapping[GroupId, Group], parts: Mapping[GroupId, Footprint], work_seconds: float, deadline: float
+    ) -> bool:
+        """Wait until `parts` are reserved for an attempt that is expected to take `work_seconds`.
+
+        Returns False, holding nothing, at `deadline` or if a leader takes no reservations.
+        """
+        hold_ms = min(POLL_MS + int(2000 * work_seconds), PATIENCE_MS_MAX)
+        first, *others = sorted(parts)
+        is_granted = False
+
+        async def ask(*shards: GroupId) -> bool:
+            """Request the reservations of `shards` concurrently, and return whether all are granted."""
+            self._asked |= {shard: groups[shard] for shard in shards}
+            requests = {shard: Reserve(self._owner, self._since_us, hold_ms, parts[shard]) for shard in shards}
+            replies = [_send(groups[shard], requests[shard], seconds_until(deadline)) for shard in shards]
+            standings = [*map(_STANDING.decode, await asyncio.gather(*replies))]
+            for standing in standings:
+                if not standing.since_us:
+                    raise AegisError("the leader takes no reservations")
+                self._since_us = standing.since_us
+            return all(standing.is_granted for standing in standings)
+
+        try:
+            with suppress(AegisError):  # reservations are optional, and the attempt itself reports a lasting error
+                while not is_granted and asyncio.get_running_loop().time() < deadline:
+                    is_granted = await ask(first) and await ask(*others)
+        finally:
+            if not is_granted:
+                self.release()
+        return is_granted
+
+    def release(self) -> None:
+        """Release all reservations in the background. The ticket keeps its age."""
+        asked, self._asked = self._asked, {}
+        with suppress(AegisError):  # the client is closed, so the reservations lapse
+            for group in asked.values():
+                _send(group, Reserve(self._owner), _RELEASE_SECONDS)
+
+
+def _send(group: Group, request: Reserve, seconds: float) -> "asyncio.Future[bytes]":
+    """Send a request to the leader of `group`, and return the future of its reply."""
+    call = group.router.new_call(wire.RESERVE, request, msgspec.msgpack.encode(request), seconds, is_internal=True)
+    call.future.add_done_callback(ignore_error)
+    group.router.send(call)
+    return call.future
