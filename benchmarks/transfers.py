@@ -1,6 +1,7 @@
 """Transfers between two shards, beside plain writes and beside two PostgreSQL servers with PREPARE TRANSACTION.
 
     python benchmarks/transfers.py [--clients 1,16,64] [--rounds 3] [--seconds 5] [-o json]
+    python benchmarks/transfers.py --skew skew.svg [--clients 32] [--rounds 3] [--seconds 5]
 
 Three of our nodes with two shards, and two PostgreSQL servers, run on loopback and on the same disk, in turns. All
 clients are tasks of this process, with one transfer under way each. Either side has 1,000 accounts.
@@ -12,6 +13,9 @@ clients are tasks of this process, with one transfer under way each. Either side
 
 Each of our writes is flushed on two of three nodes. PostgreSQL flushes on one server, has no replica, and its
 coordinator stores no decision. Figures are medians of the rounds; CPU is in ms for each operation.
+
+With --skew, only `transfer` runs, without PostgreSQL. A rising share of the transfers goes between the same two
+accounts, and the plot shows commits a second and tries a commit against that share.
 
 Needs Linux, Debian's postgresql, and psycopg (`make bench-peers`). Run as root, it starts the servers as `postgres`.
 """
@@ -31,10 +35,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import count, islice
+from itertools import count, islice, product
 from pathlib import Path
 from random import Random
 from typing import Any, TypeAlias
+
+from growth_plot import Series, draw
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports, local_sharding
@@ -42,6 +48,7 @@ from aegis_replication.cli.loops import run
 from aegis_replication.cli.output import print_rows
 
 ACCOUNTS = 1_000
+HOT_PERCENTS = (1, 3, 10, 30, 100)
 WARM_UP_SECONDS = 0.5
 START_SECONDS = 60.0
 
@@ -93,22 +100,41 @@ async def measure(operation: Operation, pids: list[int], clients: int, seconds: 
 # --- ours ---
 
 
+@contextmanager
+def our_cluster() -> Iterator[LocalProcesses]:
+    """Run three new nodes with two shards within this block."""
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-transfers-") as directory,
+        LocalProcesses(Path(directory), sharding=local_sharding(2, 3)) as cluster,
+    ):
+        cluster.start()
+        cluster.wait_at_rest()
+        yield cluster
+
+
+async def open_accounts(db: aegis.Client) -> tuple[list[bytes], list[bytes]]:
+    """Set all balances to 0, and return the accounts of each shard."""
+    shards = await db.shard_map()
+    assert shards is not None, "the cluster has no shards"
+    names = (b"account/%d" % number for number in count())
+    payers, payees = ([*islice((n for n in names if shards.shard_for_key(n) is s), ACCOUNTS)] for s in shards)
+    await asyncio.gather(*(db.put(account, "0") for account in payers + payees))
+    return payers, payees
+
+
+async def move(payer: bytes, payee: bytes, tx: aegis.Transaction) -> None:
+    """Read both balances, and move 1 from `payer` to `payee`."""
+    await tx.get_many([payer, payee])
+    await tx.increment(payer, -1)
+    await tx.increment(payee, 1)
+
+
 async def measure_ours(cluster: LocalProcesses, clients: int, seconds: float) -> dict[str, Figures]:
     """Return one round of each of our workloads."""
     async with aegis.connect(f"aegis://{cluster.endpoints}") as db:
-        shards = await db.shard_map()
-        assert shards is not None, "the cluster has no shards"
-        names = (b"account/%d" % number for number in count())
-        payers, payees = ([*islice((n for n in names if shards.shard_for_key(n) is s), ACCOUNTS)] for s in shards)
-        await asyncio.gather(*(db.put(account, "0") for account in payers + payees))
-
-        async def move(payer: int, payee: int, tx: aegis.Transaction) -> None:
-            await tx.get_many([payers[payer], payees[payee]])
-            await tx.increment(payers[payer], -1)
-            await tx.increment(payees[payee], 1)
-
+        payers, payees = await open_accounts(db)
         operations: dict[str, Operation] = {
-            "transfer": lambda _, payer, payee: db.transact(partial(move, payer, payee)),
+            "transfer": lambda _, payer, payee: db.transact(partial(move, payers[payer], payees[payee])),
             "batch": lambda _, payer, payee: db.batch().increment(payers[payer], -1).increment(payees[payee]).commit(),
             "put": lambda _, payer, payee: db.put(b"plain/%d" % payer, "1"),
         }
@@ -116,6 +142,25 @@ async def measure_ours(cluster: LocalProcesses, clients: int, seconds: float) ->
         figures = {name: await measure(operation, pids, clients, seconds) for name, operation in operations.items()}
         check_sum([int(item.value) async for item in db.scan(prefix="account/")])
         return figures
+
+
+async def measure_skew(cluster: LocalProcesses, clients: int, seconds: float, hot_percent: int) -> Figures:
+    """Return one round of transfers, of which `hot_percent` in 100 use the same two accounts."""
+    async with aegis.connect(f"aegis://{cluster.endpoints}") as db:
+        payers, payees = await open_accounts(db)
+        tries = 0
+
+        async def counted(payer: int, payee: int, tx: aegis.Transaction) -> None:
+            nonlocal tries
+            tries += 1
+            is_hot = (payer + payee) % 100 < hot_percent
+            await move(payers[0 if is_hot else payer], payees[0 if is_hot else payee], tx)
+
+        begun = time.perf_counter()
+        took = await load(lambda _, payer, payee: db.transact(partial(counted, payer, payee)), clients, seconds)
+        per_second = len(took) / (time.perf_counter() - begun)
+        check_sum([int(item.value) async for item in db.scan(prefix="account/")])
+        return {"commits_per_second": per_second, "tries_per_commit": tries / len(took)}
 
 
 def check_sum(balances: list[int]) -> None:
@@ -191,15 +236,28 @@ async def measure_postgres(servers: list[tuple[int, int]], clients: int, seconds
 
 def one_round(programs: Path, clients: int, seconds: float) -> dict[str, Figures]:
     """Return the figures of each workload, on servers that are new and run one kind at a time."""
-    with (
-        tempfile.TemporaryDirectory(prefix="aegis-transfers-") as directory,
-        LocalProcesses(Path(directory), sharding=local_sharding(2, 3)) as cluster,
-    ):
-        cluster.start()
-        cluster.wait_at_rest()
+    with our_cluster() as cluster:
         figures = run(measure_ours(cluster, clients, seconds), "auto")
     with postgres_server(programs, clients) as one, postgres_server(programs, clients) as two:
         return figures | {"postgresql": run(measure_postgres([one, two], clients, seconds), "auto")}
+
+
+def plot_skew(options: argparse.Namespace) -> None:
+    """Measure each share of hot transfers, print the medians, and write the plot."""
+    rows = []
+    series: Series = {}
+    with our_cluster() as cluster:
+        for clients, percent in product(options.clients, HOT_PERCENTS):
+            rounds = [
+                run(measure_skew(cluster, clients, options.seconds, percent), "auto") for _ in range(options.rounds)
+            ]
+            medians = {name: round(statistics.median(each[name] for each in rounds), 2) for name in rounds[0]}
+            rows.append({"clients": clients, "hot_percent": percent, **medians})
+            for name, value in medians.items():
+                series.setdefault(f"{name.replace('_', ' ')}, {clients} clients", []).append((percent, value))
+    print_rows(rows, options.output, columns=list(rows[0]))
+    plot = draw("Transfers under skew", "percent of transfers between the two hot accounts", "", series)
+    options.skew.write_text(plot, encoding="utf-8")
 
 
 def main() -> None:
@@ -209,9 +267,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
+    parser.add_argument("--skew", type=Path, metavar="SVG", help="plot commits and tries against skew")
     options = parser.parse_args()
     if min(*options.clients, options.rounds, options.seconds) <= 0:
         parser.error("--clients, --rounds and --seconds must be above 0")
+    if options.skew:
+        plot_skew(options)
+        return
     initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if initdb is None or find_spec("psycopg") is None:
         sys.exit("PostgreSQL or psycopg is missing: apt-get install postgresql, and make bench-peers")

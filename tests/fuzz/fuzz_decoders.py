@@ -22,6 +22,7 @@ from aegis_replication._core.protocol import admin, management, wire
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions import commands as two_phase
+from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication.config import loading
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import (
@@ -98,6 +99,7 @@ ORDERS = {
     wire.ACCESS: (rules.decode_access, samples_of(rules.AccessRequest)),
     wire.BACKUP: (wire.decode_backup_read, samples_of(tuple[int, int, int])),
     wire.SHARD_BACKUP: (decode_backup_request, samples_of(BackupRequest)),
+    wire.RESERVE: (decode_reserve, samples_of(Reserve)),
     wire.READ: (wire.decode_read, [wire.encode_read(5, QUERIES[0])]),
 }
 REQUESTS = {wire.COMMAND: COMMANDS, wire.QUERY: QUERIES} | {kind: each[1] for kind, each in ORDERS.items()}

@@ -64,7 +64,7 @@ class ServedEngines(ShardedEngines):
             raise Unavailable(f"{address} can't be reached")
         connection = Connection(_Port(self, address), on_replies, on_lost)
         connection.node.connections.append(connection)
-        connection.hello = replace(connection.hello, is_sharded=True)
+        connection.hello = replace(connection.hello, is_sharded=True, features=wire.RESERVES_KEYS)
         return connection
 
     async def keep_time(self):

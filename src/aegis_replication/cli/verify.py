@@ -34,7 +34,7 @@ app = App(
 )
 
 
-_KEYS = {"register": 5, "bank": 20, "crdt": 2}
+_KEYS = {"register": 5, "bank": 20, "append": 8, "crdt": 2}
 
 
 @app.default
@@ -42,7 +42,7 @@ def verify(
     *,
     local: int = 3,
     shards: int | None = None,
-    workload: Literal["register", "bank", "crdt"] = "register",
+    workload: Literal["register", "bank", "append", "crdt"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
     seed: int = 0,
@@ -69,7 +69,8 @@ def verify(
         Divide the keys among this many shards.
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
-        between accounts, or add all of them up; crdt = a counter and a set as objects, at changing nodes.
+        between accounts, or add all of them up; append = transactions and snapshots over lists that are stored as
+        ranges of keys; crdt = a counter and a set as objects, at changing nodes.
     seconds
         The duration of the workload.
     faults
@@ -84,7 +85,7 @@ def verify(
     clients
         The number of clients. Each sends one request at a time.
     keys
-        How many registers (5 if not given), or accounts (20).
+        How many registers (5 if not given), accounts (20), or lists (8).
     history
         Write all requests and answers to this file, as JSON lines.
     check

@@ -11,6 +11,7 @@ from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.shards.ranges import RangeRun
 from aegis_replication.simulation.shards.replication_factor import ReplicationFactorRun
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
@@ -38,6 +39,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "disk-store-transactions": Scenario(
         "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2, shards_default=3
     ),
+    "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2, shards_default=3),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 

@@ -57,7 +57,7 @@ def test_each_operation_writes_only_within_its_footprint():
             assert key in footprint.written or any(start <= key < end for start, end in footprint.cleared), operation
             checked.add(type(operation))
 
-    assert checked == set(get_args(kv.Operation))
+    assert checked == set(get_args(kv.Operation)) - set(get_args(kv.Guard))
 
 
 @pytest.mark.parametrize("seed", range(3))

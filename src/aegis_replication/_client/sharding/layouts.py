@@ -71,10 +71,10 @@ class Layout:
 
     def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
-        if not isinstance(piece, _PIECES):
-            raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
         if isinstance(piece, Guard):
             return [self._id_of_guard(piece)]
+        if not isinstance(piece, _PIECES):
+            raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
         if not isinstance(piece, DeleteRange):
             return [self.owner_of(piece)]
         shards = self.ids_of_range(piece.start, piece.end)

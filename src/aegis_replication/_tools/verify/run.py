@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -16,6 +17,7 @@ from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication._tools.verify.append import AppendClient, AppendLists
 from aegis_replication._tools.verify.bank import Bank, BankClient
 from aegis_replication._tools.verify.changes import CLUSTER, fault_path
 from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
@@ -57,7 +59,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     loop: str = "auto"
     transport: TransportKind = "tcp"
     store: StoreKind = "auto"
-    workload: str = "register"  # or "bank", or "crdt"
+    workload: str = "register"  # or "bank", "append" or "crdt"
     shards: int | None = None
 
 
@@ -116,6 +118,21 @@ class BankReport(Report, frozen=True, kw_only=True):
         return self.sum_ok and not self.anomalies and super().is_good
 
 
+class AppendReport(Report, frozen=True, kw_only=True):
+    """The results of the append workload."""
+
+    committed: int  # transactions
+    aborted: int  # attempts without effect
+    unknown: int
+    snapshots: int
+    serializable: bool  # strictly; also False if the cluster didn't recover for the check
+    anomalies: tuple[str, ...]
+
+    @property
+    def is_good(self) -> bool:
+        return self.serializable and super().is_good
+
+
 class ObjectReport(Report, frozen=True, kw_only=True):
     """The results of the CRDT workload."""
 
@@ -154,6 +171,8 @@ async def verify(
         not_live = await run.converge(stack)
     if run.objects is not None:
         return run.report_of_objects(run.objects, not_live), run.history
+    if run.lists is not None:
+        return run.report_of_lists(run.lists, not_live), run.history
     if run.bank is not None:
         return run.report_of_bank(run.bank, not_live), run.history
     say("checking the history")
@@ -206,7 +225,8 @@ class _Run:
             node.environment[ENVIRONMENT] = str(fault_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say)
         self.history = History()
-        self.clients: list[RegisterClient | BankClient | ObjectClient] = []
+        self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient] = []
+        self.lists = AppendLists(plan.keys) if plan.workload == "append" else None
         self.bank = Bank(plan.keys) if plan.workload == "bank" else None
         self.objects = Objects(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
         self._first_term = self._last_term = 0
@@ -244,6 +264,8 @@ class _Run:
             random = Random(f"{plan.seed}/client {number}")
             if self.bank is not None:
                 self.clients.append(BankClient(self.bank, database, random))
+            elif self.lists is not None:
+                self.clients.append(AppendClient(self.lists, database, random))
             elif self.objects is not None:
                 self.clients.append(ObjectClient(self.objects, database, random))
             else:
@@ -272,9 +294,11 @@ class _Run:
         except Unavailable as error:
             return str(error)
         database = await stack.enter_async_context(self._connect())
-        if self.bank is not None:
-            if not await _wait_resolved(database):
-                return f"transactions are still unresolved {CATCH_UP_SECONDS:.0f} s after healing"
+        if (self.bank or self.lists) and not await _wait_resolved(database):
+            return f"transactions are still unresolved {CATCH_UP_SECONDS:.0f} s after healing"
+        if self.lists is not None:
+            await self.lists.check(database)
+        elif self.bank is not None:
             await self.bank.audit(database)
         elif self.objects is None:
             keys = [f"r{number}" for number in range(self.plan.keys)]
@@ -320,6 +344,19 @@ class _Run:
             anomalies=tuple(bank.anomalies),
             max_lock_age_ms=bank.lock_age_ms_max,
             **self._common(bank.wrong or "; ".join(bank.anomalies), not_live),
+        )
+
+    def report_of_lists(self, lists: AppendLists, not_live: str) -> AppendReport:
+        """Return the report of the append workload."""
+        ended, anomalies = Counter(each.outcome for each in lists.history), tuple(lists.anomalies or ())
+        return AppendReport(
+            committed=ended["committed"] - lists.snapshots,
+            aborted=ended["aborted"],
+            unknown=ended["unknown"],
+            snapshots=lists.snapshots,
+            serializable=lists.anomalies == [],
+            anomalies=anomalies,
+            **self._common("; ".join(anomalies), not_live),
         )
 
     def report_of_objects(self, objects: Objects, not_live: str) -> ObjectReport:

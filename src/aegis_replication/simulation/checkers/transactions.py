@@ -37,7 +37,8 @@ _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 class Ledger:
     """The outcomes of all transactions of one cluster. Its methods raise InvariantBroken."""
 
-    def __init__(self) -> None:
+    def __init__(self, model: "type[ShardModel] | None" = None) -> None:
+        self.model = model or ShardModel
         self.shards: list[ShardModel] = []
         self.committed: set[bytes] = set()
         self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
@@ -123,7 +124,7 @@ class ShardModel(KeyValueModel):
     def _split(self, split: Split) -> bool:
         """Move the keys from a token on to the model of a new shard, and return True."""
         self._last_split = split
-        new = self.split_off[split.at] = ShardModel(self._ledger, self.sessions_max, self.idle_ms)
+        new = self.split_off[split.at] = type(self)(self._ledger, self.sessions_max, self.idle_ms)
         new.items = {key: item for key, item in self.items.items() if self._has_left(key)}
         new.revision, new._position, new.serial = self.revision, self._position, [dict(new.items)]
         new.history = {key: [(0, item)] for key, item in new.items.items()}
@@ -192,13 +193,13 @@ def _conflict(one: ask.Batch, other: ask.Batch) -> bool:
     return any(
         max(start, other_start) < min(end, other_end)
         for writer, toucher in ((one, other), (other, one))
-        for start, end in map(_span, writer.operations)
+        for start, end in [_span(each) for each in writer.operations if not isinstance(each, ask.Guard)]
         for other_start, other_end in map(_span, toucher.operations + toucher.conditions)
     )
 
 
 def _span(piece: Any) -> tuple[bytes, bytes]:
     """Return the keys of a condition or operation as a range."""
-    if isinstance(piece, ask.DeleteRange):
+    if isinstance(piece, ask.DeleteRange | ask.CheckRange | ask.MarkRevision):
         return piece.start, b"\xff" if piece.end is None else piece.end
     return piece.key, piece.key + b"\0"

@@ -11,6 +11,7 @@ from aegis_replication.simulation.mutants.mutant import Mutant
 from aegis_replication.simulation.mutants.objects import OBJECTS
 from aegis_replication.simulation.mutants.offline import OFFLINE
 from aegis_replication.simulation.mutants.own_state import OWN_STATE
+from aegis_replication.simulation.mutants.ranges import RANGES
 from aegis_replication.simulation.mutants.reads import READS
 from aegis_replication.simulation.mutants.regressions import REGRESSIONS
 from aegis_replication.simulation.mutants.shards import SHARDS
@@ -39,6 +40,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *SHARDS,
     *SPLITS,
     *TRANSACTIONS,
+    *RANGES,
     *REGRESSIONS,
 )
 

@@ -18,7 +18,7 @@ from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, 
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.shard.planning import Site, place
 from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
+from aegis_replication.simulation.checkers.transactions import Ledger
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.cluster_state import describe_hosts, running
 from aegis_replication.simulation.host import Host
@@ -52,7 +52,7 @@ class ShardSubject(KeyValueSubject):
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         """Return the model of one shard."""
-        return ShardModel(self._ledger, sessions_max + self._more_sessions, idle_ms)
+        return self._ledger.model(self._ledger, sessions_max + self._more_sessions, idle_ms)
 
 
 class ShardedCluster(Cluster):

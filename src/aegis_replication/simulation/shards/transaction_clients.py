@@ -15,6 +15,7 @@ from aegis_replication.simulation.shards.clients import RoutingClient, key_in
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
 from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.coordination import AsOf
 
 COUNTED: Final = (
     "coordinator_died",
@@ -123,11 +124,19 @@ class Teller(RoutingClient):
         return model
 
     def _commit(self, batch: ask.Batch) -> Script:
-        """Carry out a batch as the real client does; returns whether it is known to be committed."""
+        """Carry out a batch as the real client does; returns a true BatchResult if it is known to be committed."""
         marked = sorted(set(map(self._shard_of, self._marks)))
-        parts = divide(batch, lambda each: [self._shard_of(key) for key in ask.keys_of(each)] or marked)
+        parts = divide(
+            batch,
+            lambda each: (
+                [each.shard]
+                if isinstance(each, ask.Guard)
+                else [self._shard_of(key) for key in ask.keys_of(each)] or marked
+            ),
+        )
         if len(parts) == 1:
-            return any(answer[0] for answer in (yield dict.fromkeys(parts, batch)).values())
+            answers = yield dict.fromkeys(parts, batch)
+            return next((ask.BatchResult(*answer) for answer in answers.values()), False)
         coordinator = Coordinator(parts, self._random.choice((1, 100, 100, PATIENCE_MS)))
         for _ in range(3):
             if coordinator.anchor not in self.sessions:
@@ -145,7 +154,7 @@ class Teller(RoutingClient):
             self._ledger.on_outcome(coordinator.transaction, coordinator.is_committed, self.name)
             if coordinator.result() is not None:
                 break
-        return coordinator.is_committed
+        return coordinator.result()
 
     def _run_rounds(self, coordinator: Coordinator) -> Script:
         """Send the rounds of one attempt; returns False if the coordinator has died."""
@@ -207,7 +216,7 @@ class Teller(RoutingClient):
 
     def _post(self, shard: GroupId, body: Any) -> int:
         """Send a request, and return its number. Some Prepare and Commit commands are given up early."""
-        is_query = isinstance(body, ask.Query)
+        is_query = isinstance(body, ask.Query | AsOf)
         session, sequence = None, 0
         if isinstance(body, ask.Command | Prepare | Commit):
             session = self.sessions.get(shard) or self._open(shard)

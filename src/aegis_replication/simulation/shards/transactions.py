@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
 from aegis_replication.simulation.driver import Options
 from aegis_replication.simulation.shards import transaction_clients, upgrades
 from aegis_replication.simulation.shards.cluster import ShardSubject
@@ -19,14 +19,15 @@ class TransactionRun(ShardedRun):
     """A ShardedRun in which transactions run beside the faults, the moves and the plain requests."""
 
     counted = (*ShardedRun.counted, *transaction_clients.COUNTED, *upgrades.COUNTED)
+    teller, model = Teller, ShardModel
 
     def __init__(self, seed: int, options: Options) -> None:
-        self.ledger = Ledger()
+        self.ledger = Ledger(self.model)
         super().__init__(seed, options, ShardSubject(self.ledger, _TELLERS))
         cluster, first = self.cluster, self.plan.clients + 1
         for client in cluster.clients.values():
             client.pause_ms *= 4  # the time of a run goes to the tellers
-        self._tellers = [Teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_TELLERS)]
+        self._tellers = [self.teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_TELLERS)]
         cluster.clients.update({teller.index: teller for teller in self._tellers})
         self.faults.split_keys += self._tellers[0].accounts
 

@@ -14,6 +14,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, Rebalance
 from aegis_replication._core.transactions import commands as tx
+from aegis_replication._core.transactions.reservations import Reserve
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 
@@ -40,12 +41,21 @@ def writes(key: bytes) -> list[Any]:
 
 
 def reads(key: bytes) -> list[Any]:
-    ranges = [kind(key, kv.prefix_end(key)) for kind in (kv.Range, kv.Keys, kv.Count, co.Select)]
-    return [kv.Get(key), kv.GetMany((b"r", key)), *ranges, co.Changes(key, kv.prefix_end(key), 1)]
+    ranges = [
+        kind(key, kv.prefix_end(key))
+        for kind in (kv.Range, kv.ReverseRange, kv.Summarize, kv.Keys, kv.Count, co.Select)
+    ]
+    return [
+        kv.Get(key),
+        co.AsOf(1, 1, kv.GetMany((key,))),
+        kv.GetMany((b"r", key)),
+        *ranges,
+        co.Changes(key, kv.prefix_end(key), 1),
+    ]
 
 
 def test_these_tests_know_every_command_and_query() -> None:
-    assert {*map(type, writes(b"k")), kv.Batch} == {*get_args(kv.Command)}
+    assert {*map(type, writes(b"k")), kv.Batch, *get_args(kv.Guard)} == {*get_args(kv.Command)}
     without_keys = {kv.Stats, co.TrackingStats, co.Leases, co.LeaseKeys}
     assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | co.TrackingQuery)}
 
@@ -156,3 +166,15 @@ def test_a_command_of_an_own_machine_is_never_taken_for_one_about_keys() -> None
 
     assert own.check(SHOP, wire.COMMAND, kv.encode_command(OWN, 1, 1, kv.Put(b"w", b"")))
     assert own.check(SHOP, wire.QUERY, encode(kv.Get(b"r")))
+
+
+@pytest.mark.parametrize(("prefix", "is_allowed"), [(b"r", True), (b"x", False)])
+def test_range_checks_snapshots_and_reservations_need_the_right_to_read(prefix: bytes, is_allowed: bool) -> None:
+    reader, permissions = Rights("u", [Role("read", b"r")]), Permissions(has_keys=True, is_sharded=False)
+    span = (prefix, kv.prefix_end(prefix))
+
+    for guard in (kv.CheckRange(1, 1, *span, 0, 0), kv.MarkRevision(1, 1, *span)):
+        command = kv.encode_command(b"", 0, 0, kv.Batch((guard,)))
+        reserve = kv.encode_query(Reserve(1, 0, 500, guard.footprint()))
+        assert (permissions.check(reader, wire.COMMAND, command) is None) == is_allowed
+        assert (permissions.check(reader, wire.RESERVE, reserve) is None) == is_allowed

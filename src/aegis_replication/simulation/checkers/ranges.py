@@ -1,0 +1,84 @@
+"""The reference model of a shard that also validates ranges and serves snapshots."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from aegis_replication._core.protocol.wire import REFUSED
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.transactions.commands import Defer
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation.checkers.model import Answer, failure
+from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel, Writes, _Body
+from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.coordination import Track
+
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | Defer]]).decode
+
+
+class RangeModel(ShardModel):
+    """A ShardModel for batches that begin with range checks, or mark a revision."""
+
+    __slots__ = ("_history_id", "seen")
+
+    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+        super().__init__(ledger, sessions_max, idle_ms)
+        self._history_id = 0
+        self.seen: dict[ask.CheckRange, Items] = {}  # what a client read before it made each check
+
+    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
+        """Return the commands of an entry."""
+        return _decode(payload)
+
+    def take_effect(self, batch: ask.Batch, writes: Writes) -> None:
+        """Also check that each range is exactly as its client read it, at this point of the serial order."""
+        for each in batch.operations:
+            if isinstance(each, ask.CheckRange) and (now := _within(self.serial[-1], each)) != self.seen[each]:
+                raise InvariantBroken("no phantoms", f"a transaction read {self.seen[each]}, and commits beside {now}")
+        super().take_effect(batch, writes)
+
+    def carry_out(self, body: Any) -> Answer:
+        """Return the answer to a command that is to have its effect now."""
+        if isinstance(body, Defer):
+            return ["locked", [body.key], None]
+        if isinstance(body, Track):
+            self._history_id, self.revision = self._history_id or body.history_id, max(self.revision, 1)
+            return None
+        return super().carry_out(body)
+
+    def _batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
+        """Fail a batch if a range differs from what was read. The model compares items, not counts and versions."""
+        for position, each in enumerate(operations, len(conditions)):
+            if isinstance(each, ask.CheckRange) and _within(self.items, each) != self.seen[each]:
+                return [False, [], position], False
+            if isinstance(each, ask.MarkRevision) and not self._history_id:
+                return failure(REFUSED), False
+        return super()._batch(operations, conditions, version)
+
+    def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
+        """Return an operation's result and whether it wrote."""
+        if isinstance(body, ask.CheckRange):
+            return [True, 0], False
+        if isinstance(body, ask.MarkRevision):
+            return [self._history_id, self.revision], False
+        return super()._operation(body, version)
+
+    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+        """End a transaction here. With a history, its writes take a new revision."""
+        if self._history_id and is_committed and transaction in self.prepared and self.prepared[transaction][1]:
+            self.revision += 1
+        return super()._resolve(transaction, is_committed)
+
+    def _split(self, split: Split) -> bool:
+        """Split the shard. The new one inherits the history."""
+        super()._split(split)
+        new = self.split_off[split.at]
+        assert isinstance(new, RangeModel), f"a split made a {type(new).__name__}"
+        new._history_id = self._history_id
+        return True
+
+
+def _within(items: Items, check: ask.CheckRange) -> Items:
+    """Return the items in the range of `check`."""
+    return {key: item for key, item in items.items() if check.start <= key and (check.end is None or key < check.end)}

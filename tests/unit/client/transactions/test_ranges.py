@@ -1,0 +1,265 @@
+"""Ranges in transactions, reverse scans and snapshots."""
+
+import asyncio
+import json
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_replication import sync
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.transactions.ranges import Ranges
+from aegis_replication._core.transactions.commands import Commit, Defer, Resolve
+from aegis_replication.errors import Compacted, Conflict, InvalidArgument, InvalidCommand
+from aegis_replication.simulation.mutants.mutant import instead
+from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, encode_query
+from aegis_replication.state_machine.coordination import LimitHistory
+from tests.support import engine_clients
+
+story = partial(engine_clients.story, format_highest=3, auto_rebalance=False)
+range_story = partial(story, strategy="range")
+
+KEYS = [b"", b"a", b"a\0", *[bytes([letter]) for letter in b"bcdefghijk"]]
+
+
+async def fill(db, *keys):
+    batch = db.batch()
+    for key in keys:
+        batch.put(key, "1")
+    await batch.commit()
+
+
+async def pairs(reader, **options):
+    return [(item.key, item.value) async for item in reader.scan(**options)]
+
+
+async def compare_reads(reader, model, random):
+    start, end, reverse = random.choice(KEYS[:7]), random.choice([*KEYS[4:], None]), random.random() < 0.5
+    expected = sorted(((k, v) for k, v in model.items() if start <= k < (end or b"z")), reverse=reverse)
+    options = {"start": start, "end": end, "reverse": reverse, "limit": random.randint(1, 4)}
+
+    assert await pairs(reader, **options) == expected
+    assert [(item.key, item.value) for item in (await reader.list(**options)).items] == expected[: options["limit"]]
+    assert await reader.count(start=start, end=end) == len(expected)
+    assert {item.key: item.value for item in await reader.get_many(KEYS) if item} == model
+
+
+async def compare_with_a_dict(db):
+    random, model = Random(1), {}
+    for _ in range(6):
+        await fill(db, *(added := random.sample(KEYS, 8)))
+        model |= dict.fromkeys(added, b"1")
+        before = dict(model)
+        async with db.snapshot() as view:
+            async with db.transaction() as tx:
+                for _ in range(3):
+                    put, deleted, start, end = random.choices(KEYS, k=4)
+                    kept = {key: value for key, value in model.items() if not start <= key < end}
+                    assert await tx.delete_range(start=start, end=end) == len(model) - len(kept)
+                    await tx.put(put, "2")
+                    await tx.delete(deleted)
+                    model = kept | {put: b"2"}
+                    model.pop(deleted, None)
+                    await compare_reads(tx, model, random)
+            await compare_reads(db, model, random)
+            await compare_reads(view, before, random)
+
+
+async def test_reads_match_a_dict_without_shards(aegis_cluster):
+    await compare_with_a_dict(aegis_cluster.client())
+
+
+@story
+async def test_reads_match_a_dict_over_hash_shards(cluster, db):
+    await compare_with_a_dict(db)
+
+
+@range_story
+async def test_reads_match_a_dict_over_range_shards(cluster, db):
+    cluster.split(b"c")
+    cluster.split(b"g")
+    await compare_with_a_dict(db)
+
+
+async def expect_conflict(tx, match="keys from"):
+    await tx.put("z", "1")
+    with pytest.raises(Conflict, match=match):
+        await tx.commit()
+
+
+@story
+async def test_a_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
+    await db.put(cluster.a, "1")
+    await pairs(tx := db.transaction(), prefix="k")
+
+    await db.put(cluster.b, "1")
+
+    await expect_conflict(tx)
+
+
+@range_story
+async def test_a_key_that_came_and_went_is_a_conflict_only_if_it_was_seen(cluster, db):
+    await (unaware := db.transaction()).count(prefix="k")
+    await db.put("k", "1")
+    await (witness := db.transaction()).count(prefix="k")
+
+    await db.delete("k")
+
+    await unaware.put("y", "1")
+    await unaware.commit()
+    await expect_conflict(witness)
+
+
+@range_story
+async def test_a_change_between_two_pages_is_a_conflict(cluster, db):
+    await fill(db, "a", "b")
+    first = await (tx := db.transaction()).list(limit=1)
+
+    await fill(db, "a", "b")
+    await tx.list(cursor=first.cursor)
+
+    await expect_conflict(tx)
+
+
+@story
+async def test_a_change_beyond_the_page_is_no_conflict(cluster, db):
+    await fill(db, *KEYS)
+    async with db.transaction() as tx:
+        await tx.list(limit=2, reverse=True)
+        await fill(db, *KEYS[:-2])
+        await tx.put("z", "1")
+
+    assert await db.get("z")
+
+
+@range_story
+async def test_a_split_since_the_read_is_a_conflict(cluster, db):
+    await (tx := db.transaction()).count(end="y")
+
+    cluster.split(b"m")
+    await cluster.client().put("n", "1")
+
+    await expect_conflict(tx, "has split")
+
+
+async def while_delayed(cluster, kind, first, second):
+    """Run `second` while the commands of `kind` are delayed; return whether it had to wait, and its result."""
+    cluster.delays, tasks = (kind,), []
+    for work in (first, second):
+        tasks.append(asyncio.ensure_future(work))
+        await asyncio.sleep(0.2)
+    has_waited = not tasks[1].done()
+    cluster.deliver()
+    return has_waited, (await asyncio.gather(*tasks))[1]
+
+
+@story
+async def test_a_prepared_range_check_blocks_inserts(cluster, db):
+    await (tx := db.transaction()).count(prefix="k")
+
+    has_waited, _ = await while_delayed(cluster, Commit, tx.commit(), db.put(cluster.a, "1"))
+
+    assert has_waited
+
+
+@story
+async def test_a_range_read_waits_for_a_key_with_a_reserved_version(cluster, db):
+    count = db.transaction().count(prefix="k")
+
+    assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), count) == (True, 2)
+
+
+@story
+async def test_a_range_deletion_waits_for_a_key_that_is_about_to_exist(cluster, db):
+    deletion = db.delete_range(prefix="k")
+
+    assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), deletion) == (True, 2)
+
+
+@story
+async def test_a_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
+    async def count():
+        async with db.snapshot() as view:
+            return await view.count()
+
+    assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), count()) == (True, 2)
+
+
+@range_story
+async def test_a_snapshot_opens_and_reads_across_splits(cluster, db):
+    await fill(db, "a", "n", "y")
+    cluster.split(b"m")
+    async with db.snapshot() as view:
+        await db.delete("y")
+        cluster.split(b"x")
+        await db.put("z", "2")
+
+        assert await pairs(view) == [(b"a", b"1"), (b"n", b"1"), (b"y", b"1")]
+
+
+async def test_a_snapshot_refuses_reads_that_it_cannot_answer(aegis_cluster):
+    db = aegis_cluster.client()
+    async with db.snapshot(prefix="k") as view:
+        for read in (view.get("a"), view.count(prefix=""), view.list(cursor=b"a")):
+            with pytest.raises(InvalidArgument, match="outside this snapshot"):
+                await read
+        await db._write(LimitHistory(rows_max=1), None, None)
+        await fill(db, "k1", "k2")
+        with pytest.raises(Compacted, match="take a new one"):
+            await view.get("k1")
+    with pytest.raises(InvalidArgument, match="not open"):
+        await view.get("k1")
+
+
+@engine_clients.story
+async def test_range_checks_are_refused_until_all_members_are_upgraded(cluster, db):
+    with pytest.raises(InvalidCommand, match="upgrade"):
+        await db.transact(lambda tx: tx.count())
+
+
+def test_the_blocking_api_reads_more_keys_than_one_reply_holds():
+    with sync.LocalCluster(1) as cluster:
+        db = cluster.client()
+        batch = db.batch()
+        for number in range(10_000):
+            batch.put(f"k{number}", "")
+        batch.commit()
+        db.put("kz", "")
+
+        with db.snapshot(prefix="k") as view:
+            assert db.transact(lambda tx: next(tx.scan(reverse=True)).key) == b"kz"
+            assert db.transact(lambda tx: tx.delete_range(prefix="k")) == 10_001
+            assert (view.count(), db.count()) == (10_001, 0)
+
+
+def one_newest_for_all_pages(ranges):
+    return [replace(check, newest=max(each.newest for each in ranges.checks)) for check in ranges.checks]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "check"),
+    [
+        (instead(Ranges, "operations", one_newest_for_all_pages), test_a_change_between_two_pages_is_a_conflict),
+        (
+            instead(Ranges, "operations", lambda ranges: [each for each in ranges.checks if each.count]),
+            test_a_phantom_in_an_empty_shard_is_a_conflict,
+        ),
+        (instead(Layout, "_id_of_guard", lambda layout, guard: guard.shard), test_a_split_since_the_read_is_a_conflict),
+    ],
+    ids=["one newest version for all pages", "empty shards are not checked", "splits are ignored"],
+)
+def test_a_mistake_of_the_client_is_found(mistake, check):
+    with mistake.applied(), pytest.raises(BaseExceptionGroup) as caught:
+        check()
+
+    assert caught.group_contains(pytest.fail.Exception, match="DID NOT RAISE")
+
+
+def test_the_logged_commands_keep_their_encoding():
+    golden = json.loads((Path(__file__).parents[3] / "golden" / "ranges-3.json").read_bytes())
+    commands = CheckRange(2, 1, b"a", None, 3, 4), MarkRevision(2, 1, b"a", None), Priority(2, 5, 6), Defer(b"a")
+
+    assert [encode_query(each).hex() for each in commands] == golden

@@ -1,0 +1,156 @@
+"""Reservations let every transaction finish, and never decide an outcome."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication._core.transactions import reservations
+from aegis_replication._core.transactions.commands import Commit
+from aegis_replication.errors import Conflict, Unavailable
+from aegis_replication.state_machine.message import Footprint
+from tests.support import engine_clients
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+story = partial(engine_clients.story, format_highest=3, auto_rebalance=False)
+range_story = partial(story, strategy="range")
+
+
+async def reserve(db, *keys, seconds=0.0):
+    ticket = Ticket()
+    is_granted = await db.transaction()._keyspace.reserve(ticket, Footprint(written=keys), seconds, None)
+    return ticket if is_granted else None
+
+
+def add(db, *keys):
+    batch = db.batch()
+    for key in keys:
+        batch.increment(key)
+    return batch.commit()
+
+
+async def contend(db, keys):
+    """Run a slow transaction, a read-only one and plain writes beside eight that keep incrementing `keys`."""
+    tries = commits = 0
+
+    async def increment(tx):
+        nonlocal tries
+        tries += 1
+        for key in keys:
+            await tx.increment(key)
+        await asyncio.sleep(0.02)
+
+    async def slow(tx):
+        await tx.increment(keys[-1], 0)
+        await asyncio.sleep(0.7)
+
+    async def audit(tx):
+        first = await tx.get(keys[0])
+        await asyncio.sleep(0.2)
+        return {first and first.value, *[item.value async for item in tx.scan(prefix="k")]}
+
+    async def keep_incrementing():
+        nonlocal commits
+        while not others.done():
+            await db.transact(increment)
+            commits += 1
+
+    others = asyncio.gather(db.transact(slow), db.transact(audit), add(db, *keys))
+    await asyncio.gather(*(keep_incrementing() for _ in range(8)))
+
+    assert len((await others)[1]) == 1
+    assert tries <= 3 * commits
+    assert {int(item.value) for item in await db.get_many(keys)} == {commits + 1}
+
+
+@story
+async def test_nobody_starves_on_hot_keys_in_several_shards(cluster, db):
+    await contend(db, [cluster.b, cluster.a, cluster.c])
+
+
+def test_nobody_starves_on_hot_keys_without_shards():
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await contend(cluster.client(), [b"k1", b"k2"])
+
+    run(main())
+
+
+@story
+async def test_writes_wait_for_a_reservation_and_reads_do_not(cluster, db):
+    ticket = await reserve(db, cluster.c)
+    writes = [asyncio.ensure_future(each) for each in (db.increment(cluster.c), add(db, cluster.a, cluster.c))]
+    await asyncio.sleep(0.2)
+
+    assert await db.get_many([cluster.a, cluster.c], timeout=0.1) == [None, None]
+    ticket.release()
+    assert (await writes[0], (await writes[1]).results) == (1, (1, 2))
+
+
+@story
+async def test_the_reservations_of_a_dead_client_lapse_together(cluster, db):
+    dead = cluster.client()
+    waiting = asyncio.gather(*(reserve(dead, cluster.a) for _ in range(20)))
+    await asyncio.sleep(0.1)
+    dead._exchange.close()
+    await waiting
+
+    assert await asyncio.wait_for(reserve(db, cluster.a), 1.5)
+
+
+@story
+async def test_a_timeout_behind_a_reservation_names_the_key(cluster, db):
+    await reserve(db, cluster.a, seconds=5)
+
+    async def work(tx):
+        await tx.increment(cluster.a)
+        await tx.increment(cluster.c)
+
+    with pytest.raises(Conflict, match=f"conflict on key {cluster.a!r}"):
+        await db.transact(work, timeout=2.1)
+    with pytest.raises(Unavailable, match=f"conflict on key {cluster.a!r}"):
+        await db.put(cluster.a, "1", timeout=0.3)
+
+
+@story
+async def test_a_resent_commit_keeps_its_outcome_although_its_key_is_reserved(cluster, db):
+    cluster.mutes = (Commit,)
+    adding = asyncio.ensure_future(add(db, cluster.a, cluster.c))
+    await asyncio.sleep(0.1)
+    cluster.mutes = ()
+    await reserve(cluster.client(), cluster.c)
+
+    for link in {call.link for call in db._exchange.calls.values()} - {None}:
+        db._exchange._on_lost(link, "cut")
+
+    assert (await adding).results == (1, 1)
+
+
+@range_story
+async def test_a_write_that_waits_during_a_split_goes_to_the_new_shard(cluster, db):
+    await reserve(db, b"z", seconds=0.7)
+    write = asyncio.ensure_future(db.put("z", "1"))
+    await asyncio.sleep(0.1)
+
+    cluster.split(b"m")
+
+    assert await write == (await db.get("z")).version
+
+
+@story
+async def test_a_full_queue_takes_no_reservation(cluster, db):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reservations, "WAITERS_MAX", 1)
+
+        assert await reserve(db, cluster.a)
+        assert not await reserve(db, cluster.a)
+
+
+@engine_clients.story
+async def test_transactions_back_off_until_all_members_are_upgraded(cluster, db):
+    totals = await asyncio.gather(*(db.transact(lambda tx: tx.increment("k")) for _ in range(3)))
+
+    assert sorted(totals) == [1, 2, 3]
