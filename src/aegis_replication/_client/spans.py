@@ -1,6 +1,7 @@
 """Arithmetic on ranges of keys, and on the cursors of range queries in both directions."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -8,11 +9,15 @@ from aegis_replication._client.arguments import page_limit
 from aegis_replication.state_machine.commands import KeyValue, Page, Range, ReverseRange, text_key
 from aegis_replication.state_machine.message import Span
 
+_BUFFERS: Final[tuple[type, ...]] = (bytearray, memoryview)
+
 
 def range_query(span: Span, limit: int, reverse: bool, cursor: bytes | None = None) -> Range:
     """Return the query for one page of `span`. Raises InvalidArgument for a bad limit or cursor."""
     query = (ReverseRange if reverse else Range)(*span, page_limit(limit))
-    return query if cursor is None else resumed(query, text_key(cursor))
+    return (
+        query if cursor is None else resumed(query, bytes(cursor) if isinstance(cursor, _BUFFERS) else text_key(cursor))
+    )
 
 
 def resumed(query: Range, cursor: bytes) -> Range:

@@ -51,6 +51,7 @@ class LockSet:
         return bool(spans or self.cleared) and (
             _covers(spans, self.written)
             or _covers(self.cleared, other.read)
+            or _covers(self.cleared, other.written)
             or any(_overlap(own, span) for own in self.cleared for span in spans)
         )
 

@@ -154,3 +154,15 @@ async def test_transactions_back_off_until_all_members_are_upgraded(cluster, db)
     totals = await asyncio.gather(*(db.transact(lambda tx: tx.increment("k")) for _ in range(3)))
 
     assert sorted(totals) == [1, 2, 3]
+
+
+@range_story
+async def test_a_range_deletion_waits_for_a_reserved_key(cluster, db):
+    await db.put("k", "1")
+    await reserve(db, b"k")
+
+    deletion = asyncio.ensure_future(db.delete_range(prefix="k"))
+    await asyncio.sleep(0.2)
+
+    assert await db.get("k")
+    assert await deletion == 1
