@@ -80,6 +80,7 @@ _HOMES = {
     "NotLeader": "errors",
     "Overloaded": "errors",
     "Conflict": "errors",
+    "Compacted": "errors",
     "NotEverywhere": "errors",
     "NodeBehind": "errors",
     "WrongObjectType": "errors",

@@ -1,6 +1,5 @@
 """The blocking, thread-safe API. All calls run on one event loop in a background thread.
 
-from aegis_replication.sync.client import Snapshot as Snapshot
 from aegis_replication import sync
 
 with sync.connect("aegis://n1:7480,n2:7480") as db:
@@ -11,6 +10,7 @@ from typing import Any
 
 import aegis_replication
 from aegis_replication.sync.client import Client as Client
+from aegis_replication.sync.client import Snapshot as Snapshot
 from aegis_replication.sync.client import Transaction as Transaction
 from aegis_replication.sync.client import WriteBatch as WriteBatch
 from aegis_replication.sync.client import connect as connect

@@ -48,7 +48,6 @@ from aegis_replication import RendezvousHash as RendezvousHash
 from aegis_replication import Retryable as Retryable
 from aegis_replication import Settled as Settled
 from aegis_replication import Sharding as Sharding
-from aegis_replication import Snapshot as Snapshot
 from aegis_replication import StateMachine as StateMachine
 from aegis_replication import StorageError as StorageError
 from aegis_replication import Swap as Swap
@@ -64,6 +63,7 @@ from aegis_replication import command as command
 from aegis_replication import load_config as load_config
 from aegis_replication import query as query
 from aegis_replication.sync.client import Client as Client
+from aegis_replication.sync.client import Snapshot as Snapshot
 from aegis_replication.sync.client import Transaction as Transaction
 from aegis_replication.sync.client import WriteBatch as WriteBatch
 from aegis_replication.sync.client import connect as connect

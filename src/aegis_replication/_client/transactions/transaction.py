@@ -1,7 +1,7 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from copy import copy
 from random import Random
 from types import TracebackType
@@ -468,7 +468,7 @@ class Transaction:
 
     def _keys_to_reserve(self) -> Footprint:
         """Return what this attempt has accessed, together with the earlier attempts unless that is too much."""
-        own = (self._read, self._written, self._ranges.scanned, self._ranges.cleared)
+        own: tuple[Collection[Any], ...] = (self._read, self._written, self._ranges.scanned, self._ranges.cleared)
         earlier = astuple(self._reserved)
         if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
             earlier = astuple(NO_KEYS)

@@ -11,7 +11,7 @@ from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Summarize
+from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, Summarize
 from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import NO_KEYS
@@ -39,9 +39,9 @@ def _refuse_unlogged(
     hold_back: Any, table: Reservations, checked: Any, body: bytes, caller: Caller, replies: list[Reply]
 ) -> Any:
     """Refuse a Commit without consulting its session."""
-    if not isinstance(checked[3], Commit):
+    if not isinstance(checked[3], Commit) or Priority in map(type, checked[3].part.operations):
         return hold_back(table, checked, body, caller, replies)
-    replies.append(reply_with(caller, wire.OK, Vote("locked")))
+    replies.append(reply_with(caller, wire.OK, Vote("locked", (b"",))))
     return True
 
 
