@@ -25,6 +25,7 @@ FILES = {
         ("WriteBatch", "_client.batch"),
         ("Transaction", "_client.transactions.transaction"),
         ("Snapshot", "_client.sharding.snapshot"),
+        ("InstancesClient", "_client.instances"),
         ("Client", "_client.client"),
         ("connect", "_client.client"),
     ),
@@ -56,6 +57,8 @@ TWINS = {
     "UsersClient": "aegis_replication.sync.operations",
     "BackupClient": "aegis_replication.sync.operations",
     "Client": "aegis_replication.sync.client",
+    "InstancesClient": "aegis_replication.sync.client",
+    "InstanceProxy": "aegis_replication.sync.machines",
     "MachineProxy": "aegis_replication.sync.machines",
     "ObjectHandle": "aegis_replication.sync.objects",
     "Database": "aegis_replication.sync.local",
@@ -232,12 +235,12 @@ class Writer:
             return f"{there}({arguments})\n        return self"
         if returns == "Self":
             return f"self._thread.call({there}({arguments}))\n        return self"
-        if returns in TWINS:
-            self.need_twins([returns])
+        if (twin := returns.partition("[")[0]) in TWINS:
+            self.need_twins([twin])
             inner = f"{there}({arguments})"
             if isinstance(method, ast.AsyncFunctionDef):
                 inner = f"self._thread.call({inner})"
-            return f"return {returns}.around({inner}, self._thread)"
+            return f"return {twin}.around({inner}, self._thread)"
         if returns.startswith("Iterator["):
             return f"return self._thread.iterate({there}({arguments}))"
         work = f"{'call_close' if method.name == 'close' else 'call'}({there}({arguments}))"

@@ -28,6 +28,7 @@ _HOMES = {
     "NodeStatus": "_client.client",
     "Settled": "errors",
     "WriteBatch": "_client.batch",
+    "InstanceProxy": "_client.machines",
     "MachineProxy": "_client.machines",
     "ObjectHandle": "_client.objects.handle",
     # cluster management and transactions

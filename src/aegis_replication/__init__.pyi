@@ -27,6 +27,7 @@ from aegis_replication._client.locks.election import Election as Election
 from aegis_replication._client.locks.election import Leader as Leader
 from aegis_replication._client.locks.lock import Held as Held
 from aegis_replication._client.locks.lock import Lock as Lock
+from aegis_replication._client.machines import InstanceProxy as InstanceProxy
 from aegis_replication._client.machines import MachineProxy as MachineProxy
 from aegis_replication._client.objects.handle import ObjectHandle as ObjectHandle
 from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot

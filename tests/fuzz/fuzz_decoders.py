@@ -40,6 +40,7 @@ from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMet
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, coordination, txn
+from aegis_replication.state_machine._instances.messages import InstanceCommand, InstanceQuery
 from aegis_replication.state_machine._user.member_programs import Program, describe_commands
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
@@ -91,8 +92,10 @@ MESSAGES = [
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
 COMMANDS = samples_of(
     tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution]
-) + samples_of(tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | txn.Txn])
-QUERIES = samples_of(commands.Query | coordination.TrackingQuery | txn.Txn | two_phase.Unsettled)
+) + samples_of(
+    tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | InstanceCommand | txn.Txn]
+)
+QUERIES = samples_of(commands.Query | coordination.TrackingQuery | InstanceQuery | txn.Txn | two_phase.Unsettled)
 ORDERS = {
     wire.ADMIN: (admin.decode_admin, samples_of(admin.AdminRequest)),
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),
@@ -228,6 +231,7 @@ SNAPSHOT = _snapshot_with(encode(META))
 DESCRIPTION = msgspec.json.encode(BackupHead("c", "n1", 1, META.term, META.index, 0, len(SNAPSHOT), "0.1.0"))
 RECORD = records.join_record(records.pack_header(0, 0, 2, 0, 0, 0, bytes(70), crc32(bytes(70)))[0], bytes(70))
 GOLDEN = Path(__file__).parents[1] / "golden"
+INSTANCES = msgspec.json.decode((GOLDEN / "instances-3.json").read_bytes())
 VALUES = json.loads((GOLDEN / "values-1.json").read_text())
 IDENTITIES = [(GOLDEN / name / "identity").read_bytes() for name in ("directory-1", "directory-2", "directory-4")]
 OWNERS = samples_of(tuple[str, str])
@@ -303,6 +307,7 @@ DECODERS = {
         (ProtocolError, *ON_DISK),
         _state(shard_machine(), _shard_pieces()),
         _state(shard_machine(), _shard_pieces(*TRACKING)),
+        _state(shard_machine(), [*map(bytes.fromhex, INSTANCES["deferred"])]),
         _state(catalog_machine(), [next(catalog_machine().freeze()), samples_of(Catalog)[0]]),
     ),
     "backup-file": one_of(

@@ -22,12 +22,14 @@ LAST = {
     "offline_cart.py": "merged, the laptop: ['tea', 'eggs', 'bread', 'honey']",
     "levels.py": "one node's answer, perhaps old: hello again",
     "secure_cluster.py": "after the renewal alice counts: 2",
+    "sharded_accounts.py": "each deposit was counted once: True",
     "sharded_orders.py": "each order is there once: True",
     "watch_the_cluster.py": "still degraded",
 }
+LONG = {"sharded_accounts.py"}
 
 
-@pytest.mark.parametrize("name", LAST)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])
 def test_example_runs_and_fits_a_page(name: str) -> None:
     path = ROOT / "examples" / name
 

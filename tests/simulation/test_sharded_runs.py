@@ -68,8 +68,15 @@ def test_a_wrong_revision_is_noticed(change: dict[str, object], promise: str) ->
 
 @pytest.mark.parametrize(
     ("shards", "machine", "said"),
-    [(0, None, "give 1 to 256"), (257, None, "give 1 to 256"), (8, "shop:Inventory", "can't be sharded")],
+    [(0, None, "give 1 to 256"), (257, None, "give 1 to 256"), (8, "shop:Inventory", "can't be imported")],
 )
 def test_impossible_shards_are_refused(shards: int, machine: str | None, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         run_many([1], shards=shards, machine=machine)
+
+
+@pytest.mark.long
+def test_a_users_class_runs_as_instances_on_shards() -> None:
+    report = run_many([1], shards=2, machine="tests.support.instance_lab:Notes")
+
+    assert (report.scenario, report.violations, report.not_live) == ("instances", (), ())

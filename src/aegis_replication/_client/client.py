@@ -32,8 +32,8 @@ from aegis_replication._client.arguments import (
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.coordination import CoordinationClient
 from aegis_replication._client.guards import Guards, LeaseLike
+from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.leases.renewal import Renewals
-from aegis_replication._client.machines import MachineProxy, marked
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import Refusal
 from aegis_replication._client.rpc.endpoints import parse_endpoints
@@ -70,9 +70,8 @@ from aegis_replication._core.protocol.management import (
     encode_management,
 )
 from aegis_replication._core.transactions.commands import parse_id
-from aegis_replication.errors import ConfigError, InvalidArgument, InvalidCommand
+from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import Shard, ShardMap
-from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, StateMachine, call
 from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
@@ -164,7 +163,7 @@ class TcpDialer:
         )
 
 
-class Client(CoordinationClient, UsersClient, BackupClient):
+class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of tasks of one event loop may use it at a time.
@@ -615,64 +614,6 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         """Return this client's access to the decision log of external resources."""
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         return Keys(self._read, self._write, self._connector.identity, seconds)
-
-    # --- custom state machines ---
-
-    def machine(self, cls: type[StateMachine]) -> MachineProxy:
-        """Return an object with the commands and queries of `cls`, the StateMachine class that the nodes replicate.
-
-            shop = db.machine(Inventory)
-            is_reserved = await shop.reserve("teapot", 3)
-
-        Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
-        In a sharded cluster, this call or the first method call raises InvalidCommand.
-        """
-        self._require_one_group()
-        return MachineProxy(cls, self.call, self.query)
-
-    async def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        """Run a @command of the replicated StateMachine class, and return its result.
-
-            is_reserved = await db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
-
-        If the command raises, the state is unchanged and CommandFailed is raised.
-        """
-        found = marked(method, kind=COMMAND_KIND)
-        command = call(method, *args, **kwargs)
-        seconds = await self._route(command, timeout)
-        self._require_one_group()
-        return found.result.decode(await self._home.writer.write(command, seconds).future)
-
-    async def query(
-        self,
-        method: Callable[..., Any],
-        *args: Any,
-        consistency: str | None = None,
-        replica: str = LEADER,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
-        **kwargs: Any,
-    ) -> Any:
-        """Run a @query of the replicated StateMachine class, and return its result.
-
-            count = await db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
-
-        The options are those of `get`. Raises CommandFailed if the query raised.
-        """
-        found = marked(method, kind=QUERY_KIND)
-        where = reading_of(consistency, replica, max_staleness)
-        query = call(method, *args, **kwargs)
-        seconds = await self._route(query, timeout)
-        self._require_one_group()
-        return found.result.decode(await self._home.ask(query, where, seconds))
-
-    def _require_one_group(self) -> None:
-        """Raise InvalidCommand if the cluster is known to be sharded."""
-        if self._exchange.links.is_sharded:
-            raise InvalidCommand(
-                "machine(), call() and query() need a replicated class, and a sharded cluster holds only keys and "
-                "values: use put() and get(), or run the class in a cluster without [sharding]"
-            )
 
     # --- objects ---
 

@@ -2,12 +2,15 @@
 
 from collections.abc import Awaitable, Callable
 from inspect import getattr_static
-from typing import Any
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._user.api import COMMAND_KIND, Method, StateMachine, method_of
 
 Ask = Callable[..., Awaitable[Any]]
+M = TypeVar("M", bound=StateMachine)
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 def marked(function: Any, *, kind: str) -> Method:
@@ -25,6 +28,28 @@ def marked(function: Any, *, kind: str) -> Method:
     return method
 
 
+def class_name_of(cls: Any) -> str:
+    """Return the name under which nodes know `cls`. Raises InvalidArgument unless it is a StateMachine class."""
+    if not (isinstance(cls, type) and issubclass(cls, StateMachine)):
+        raise InvalidArgument(f"{cls!r} is not a StateMachine: give the class that the nodes run")
+    return cls.__name__
+
+
+def class_of(method: Any) -> type:
+    """Return the class of a marked method. Raises InvalidArgument if inheritance makes that ambiguous."""
+    function, owners, pending = getattr(method, "__func__", method), set(), [StateMachine]
+    while pending:
+        cls = pending.pop()
+        pending += cls.__subclasses__()
+        if getattr(cls, function.__name__, None) is function:
+            owners.add(cls)
+    if len(owners) != 1:
+        raise InvalidArgument(
+            f"{function.__qualname__} belongs to {len(owners)} classes: call db.machine(Class).{function.__name__}(...)"
+        )
+    return owners.pop()
+
+
 class MachineProxy:
     """The commands and queries of a replicated class as methods to await. `Client.machine` makes one.
 
@@ -34,23 +59,41 @@ class MachineProxy:
     __slots__ = ("_call", "_class", "_query")
 
     def __init__(self, cls: Any, call: Ask, query: Ask) -> None:
-        if not (isinstance(cls, type) and issubclass(cls, StateMachine)):
-            raise InvalidArgument(f"{cls!r} is not a StateMachine: give the class that the nodes run")
+        class_name_of(cls)
         self._class, self._call, self._query = cls, call, query
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        function = getattr_static(self._class, name, None)
+        function = getattr(self._class, name, None)
         if not callable(function) or name.startswith("_"):
             raise AttributeError(f"{self._class.__qualname__} has no command or query {name!r}")
         method = method_of(function)
         ask = self._call if method.kind == COMMAND_KIND else self._query
 
-        async def asked(*args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        async def asked(*args: Any, **kwargs: Any) -> Any:
             """Replaced below by the docstring of the user's method."""
-            return await ask(function, *args, timeout=timeout, **kwargs)
+            return await ask(function, *args, **kwargs)
 
         asked.__name__, asked.__doc__ = name, function.__doc__
         return asked
 
     def __dir__(self) -> list[str]:
         return [name for name in dir(self._class) if hasattr(getattr_static(self._class, name), "__aegis_kind__")]
+
+
+class InstanceProxy(MachineProxy, Generic[M]):
+    """The commands and queries of one instance as methods to await. `Client.instance` makes one."""
+
+    __slots__ = ()
+
+    async def call(self, method: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a @command or @query of the instance. Type checkers verify the arguments and know the result.
+
+            balance = await db.instance(Account, "ada").call(Account.deposit, 5)
+
+        Raises InvalidArgument if `method` belongs to another class, and CommandFailed if the method raises.
+        """
+        name = getattr(method, "__name__", "")
+        if not any(vars(owner).get(name) is method for owner in self._class.__mro__) or not name:
+            raise InvalidArgument(f"{method!r} is not a method of {self._class.__qualname__}: give one of its own")
+        result: R = await self.__getattr__(name)(*args, **kwargs)
+        return result

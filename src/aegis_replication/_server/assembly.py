@@ -24,10 +24,12 @@ from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.startup import bootstrap_settings, check_store
 from aegis_replication._server.observability.metrics import MetricSample
+from aegis_replication.config.classes import import_classes
 from aegis_replication.config.remembered import stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError, StorageError
+from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -80,7 +82,7 @@ async def make_node(config: NodeConfig) -> Node:
         clients, peers = ports or await _take_ports(config, unless_made)
         unless_made.pop_all()
     config = config.listening_at(clients=clients.number, peers=peers.number)
-    machine = SessionMachine(KeyValueMachine())
+    machine = with_classes(SessionMachine(KeyValueMachine()), import_classes(config.node.machines))
     introduction = make_peer_info(
         raft,
         storage,
@@ -134,6 +136,7 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
     """
     config.raft_config()
     check_store(config.storage.store, (), has_directory=True)
+    import_classes(config.node.machines)
     credentials = load_credentials(config.tls(), config.node_id)
     rescue_digest = read_rescue_digest(config)
     if config.node.http:
@@ -324,14 +327,15 @@ def make_peer_info(
 ) -> PeerInfo:
     """Return the peer info that a node with this storage and machine sends in its first handshakes."""
     founding = bootstrap_settings(shards, storage.identity)
+    classes = classes_of(machine)
     return PeerInfo(
         incarnation=storage.identity.incarnation,
         client_address=client_address,
         peer_address=peer_address,
         priority=raft.priority,
         format_highest=raft.format_highest,
-        features=wire.FEATURES,
-        commands=describe_commands(shard_machine() if storage.identity.is_sharded else machine),
+        features=wire.FEATURES | (wire.RUNS_INSTANCES if classes else 0),
+        commands=describe_commands(with_classes(shard_machine(), classes) if storage.identity.is_sharded else machine),
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
         sharding=founding.describe() if founding else "",

@@ -5,7 +5,7 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 from typing import Any, NoReturn
 
@@ -39,6 +39,7 @@ from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.instance_classes import check_classes, with_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage, StoreKind
@@ -106,6 +107,7 @@ class EmbeddedNode:
         *,
         cluster: str = "aegis",
         state_machine: MachineLike = None,
+        machines: Iterable[type[StateMachine]] = (),
         transport: PeerTransport | TransportKind | None = None,
         network: MemoryNetwork | None = None,
         local_ports: LocalPorts | None = None,
@@ -128,10 +130,13 @@ class EmbeddedNode:
         self._bootstrap_refusal, self._tls, self._insecure = bootstrap_refusal, tls, insecure
         self._shards = shards or ShardSettings()
         self._is_one_group = shards is None or state_machine is not None
+        self._classes = check_classes(machines)
+        if self._classes and state_machine is not None:
+            raise ConfigError("machines beside state_machine: list all classes in machines, or give only state_machine")
         if self._shards.given and state_machine is not None:
             raise ConfigError(
-                "shards beside state_machine: only keys and values can be sharded, a replicated class is one group. "
-                "Leave one of them out, or give the class a cluster of its own"
+                "shards beside state_machine: a state_machine is one group. "
+                "Leave one of them out, or spread instances of the class over the shards with machines=[...]"
             )
         self._http = http
         self.http_port: AdminPort | None = None  # while the node runs, if `http` asks for it
@@ -209,7 +214,7 @@ class EmbeddedNode:
         if self in _started:  # it has failed
             await uninterrupted(self._stop())
         is_sharded = await self._ask_cluster() if self._config.cluster.join else bool(self._shards.given)
-        machine = _machine(self._state_machine)
+        machine = with_classes(_machine(self._state_machine), self._classes)
         storage = self._kept or self._open_storage(is_sharded)
         if isinstance(storage, MemoryStorage):
             self._kept = storage

@@ -37,6 +37,8 @@ from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.instance_classes import check_classes
 from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.storage.directory import has_identity, read_identity
@@ -63,6 +65,7 @@ def open(
     cluster: str | None = None,
     state_machine: MachineLike = None,
     store: StoreKind = "auto",
+    machines: Iterable[type[StateMachine]] = (),
     own_thread: bool = False,
     transport: TransportKind | None = None,
     tls: Tls | None = None,
@@ -120,6 +123,7 @@ def open(
 
     For every node:
 
+    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
@@ -145,6 +149,7 @@ def open(
         store=store,
         cluster=cluster,
         state_machine=state_machine,
+        machines=machines,
         transport=transport,
         tls=tls,
         insecure=insecure,
@@ -383,6 +388,7 @@ class LocalCluster:
     * `size`: 1 to 9 nodes that bootstrap the cluster; `add_node` starts more.
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
+    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
     * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
       h1, h2 and so on, and `leader` is that of the catalog.
@@ -399,6 +405,7 @@ class LocalCluster:
         *,
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
+        machines: Iterable[type[StateMachine]] = (),
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
@@ -417,6 +424,7 @@ class LocalCluster:
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
         self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
         self._directory, self._state_machine, self._raft = directory, state_machine, raft
+        self._machines = check_classes(machines)
         self._random = Random(seed)
         self._store = store
         self._initial_voters = [f"n{number}" for number in range(1, size + 1)]
@@ -435,6 +443,7 @@ class LocalCluster:
             None if self._directory is None else Path(self._directory) / name,
             cluster="local",
             state_machine=self._state_machine,
+            machines=self._machines,
             network=self._network,
             local_ports=self._local_ports,
             store=self._store,

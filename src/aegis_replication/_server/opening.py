@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings, 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._server.assembly import MachineLike, StorageLike, bootstrap_refusal
 from aegis_replication._server.embedded import Addresses, EmbeddedNode, LocalPorts
+from aegis_replication.config.classes import import_classes
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.remembered import stored_identity, with_stored_address, with_stored_names
@@ -19,6 +20,7 @@ from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerTransport
@@ -44,6 +46,7 @@ def embedded_node(
     http: str = "",
     cluster: str | None = None,
     state_machine: MachineLike = None,
+    machines: Iterable[type[StateMachine]] = (),
     transport: PeerTransport | TransportKind | None = None,
     tls: Tls | None = None,
     insecure: bool = False,
@@ -99,6 +102,7 @@ def embedded_node(
         path,
         cluster=cluster,
         state_machine=state_machine,
+        machines=machines or import_classes(file.node.machines),
         network=MemoryNetwork() if is_alone else None,
         local_ports=LocalPorts() if is_alone else None,
         addresses=addresses,

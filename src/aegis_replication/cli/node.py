@@ -82,6 +82,7 @@ def start(
     join: str | None = None,
     shards: int | None = None,
     strategy: Literal["hash", "range"] | None = None,
+    machine: Annotated[list[str] | None, Parameter(negative=())] = None,
     host: str | None = None,
     zone: str | None = None,
     http: str | None = None,
@@ -131,6 +132,9 @@ def start(
         With --peers: spread the keys of the new cluster over this many shards. Give all initial voters the same number.
     strategy
         With --peers: shard the new cluster by a hash of each key, or by ranges of keys, beginning with one shard.
+    machine
+        A StateMachine class to run beside the keys, as package.module:Class or path/to/file.py:Class. Repeat the option
+        for more classes, and give all nodes the same ones.
     host
         The machine that this node runs on. Default: its host name. Replicas of a shard are spread over hosts.
     zone
@@ -193,6 +197,7 @@ def start(
             "node.peer_advertise": peer_advertise,
             "sharding.shard_count": shards,
             "sharding.strategy": strategy,
+            "node.machines": ",".join(machine) if machine else None,
             "node.host": host,
             "node.zone": zone,
             "node.http": http,

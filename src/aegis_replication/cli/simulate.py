@@ -80,6 +80,7 @@ def simulate(
     machine
         A StateMachine of your own, as package.module:Class or path/to/file.py:Class, instead of the key-value machine;
         each seed then runs in two processes with different hash seeds and time zones, and the results must match.
+        With --shards, the class runs as instances that are spread over the shards.
     workers
         The number of worker processes.
     stop_at_first

@@ -186,6 +186,8 @@ def _converted(key: str, field: Any, setting: _Given) -> Any:
         value = [*_peers_of_text(value)] if isinstance(value, str) else _plain_peers(value)
     elif key == "cluster.join" and isinstance(value, str):
         value = [part.strip() for part in without_scheme(value).split(",") if part.strip()]
+    elif key == "node.machines" and isinstance(value, str):
+        value = [part.strip() for part in value.split(",") if part.strip()]
     elif key == "cluster.node_id" and type(value) is int:
         value = str(value)
     elif isinstance(value, str) and value.lower() in _choices(field):

@@ -86,6 +86,9 @@ class NodeSection(_Section, frozen=True):
     zone: Annotated[
         str, _about("replicas of a shard are spread over zones, such as racks", max_length=LABEL_CHARACTERS_MAX)
     ] = ""
+    machines: Annotated[
+        tuple[str, ...], _about("the classes to run beside the keys, as module:Class", examples=["['shop:Inventory']"])
+    ] = ()
     learner: Annotated[bool, _about("join as a permanent learner instead of a voter")] = False
     loop: Annotated[
         Literal["auto", "uvloop", "asyncio"], _about("the event loop; auto: uvloop where it is installed")

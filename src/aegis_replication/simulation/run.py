@@ -41,7 +41,7 @@ def run(
     `scenario` is a name from `aegis simulate --scenario list`. It defaults to the mutant's scenario, else to "shards"
     if `shards` gives a number of shards, else to "replication". `transactions` and `crdt` are shorthand for the
     scenarios of those names. `mutant` names a known bug to apply during the run. `machine` names a class of your own
-    ("package.module:Class") to replicate instead of the key-value machine.
+    ("package.module:Class") to replicate instead of the key-value machine; with `shards`, it runs as instances.
     """
     options = select(scenario, mutant=mutant, machine=machine, shards=shards, transactions=transactions, crdt=crdt)
     return run_seed(seed, options)

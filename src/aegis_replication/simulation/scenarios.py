@@ -9,6 +9,7 @@ from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
+from aegis_replication.simulation.instances.scenario import InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.ranges import RangeRun
@@ -40,6 +41,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2, shards_default=3
     ),
     "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2, shards_default=3),
+    "instances": Scenario(
+        "instances of a class, spread over shards", InstanceRun, shards_min=1, shards_default=3, accepts_machine=True
+    ),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 
@@ -56,7 +60,7 @@ def select(
         found = mutants.find(mutant)
         name = name or _named(found.scenario, found.transactions, found.crdt)
         shards = (found.shards or None) if shards is None else shards
-    name = name or ("replication" if shards is None else "shards")
+    name = name or ("replication" if shards is None else "shards" if machine is None else "instances")
     if name not in SCENARIOS:
         raise InvalidArgument(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
     row = SCENARIOS[name]
@@ -68,8 +72,6 @@ def select(
         raise InvalidArgument(f"shards = {shards}: give 1 to {SHARDS_MAX}, or leave it out")
     elif shards < row.shards_min:
         raise InvalidArgument(f"shards = {shards}: scenario {name!r} needs {row.shards_min} or more")
-    if machine is not None and shards:
-        raise InvalidArgument(f"machine {machine!r} can't be sharded, only keys and values can: leave the shards out")
     if machine is not None and not row.accepts_machine:
         raise InvalidArgument(f"scenario {name!r} can't run a machine of your own: leave the machine out")
     return Options(name, mutant, machine, shards)

@@ -1,20 +1,15 @@
 """The state machine under test and its workload: the key-value machine or a user's class."""
 
-import os
-import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from importlib import import_module
-from importlib.util import module_from_spec, spec_from_file_location
 from inspect import getattr_static
-from pathlib import Path
 from random import Random
-from types import ModuleType
 from typing import Any, Protocol
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvalidArgument, LimitExceeded
 from aegis_replication.simulation.bank import BankWorkload
 from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
@@ -84,7 +79,7 @@ class UserSubject:
 
     def __init__(self, machine: type[StateMachine]) -> None:
         self._class = machine
-        self._draw_for = self._drawers()
+        self.draw_request = self._drawers()
 
     def _make(self) -> UserMachine:
         return UserMachine(self._class())
@@ -96,7 +91,7 @@ class UserSubject:
         return UserModel(self._make, sessions_max, idle_ms)
 
     def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
-        return UserWorkload(groups, skew, self._draw_for)
+        return UserWorkload(groups, skew, self.draw_request)
 
     def _drawers(self) -> Callable[[Random], tuple[Any, bool]]:
         """Return a function that draws a request and reports whether it is a query."""
@@ -167,34 +162,7 @@ def find_subject(spec: str | None) -> Subject:
 
     Raises InvalidArgument if `spec` doesn't name a StateMachine.
     """
-    if spec is None:
-        return KeyValueSubject()
-    where, _, name = spec.rpartition(":")
-    if not where or not name:
-        raise InvalidArgument(f"machine {spec!r}: name a class as package.module:Class or path/to/file.py:Class")
-    found = getattr(_module(spec, where), name, None)
-    if not isinstance(found, type) or not issubclass(found, StateMachine):
-        raise InvalidArgument(f"machine {spec!r}: {where} has no StateMachine {name!r}")
-    return UserSubject(found)
-
-
-def _module(spec: str, where: str) -> ModuleType:
-    try:
-        if not where.endswith(".py"):
-            if (here := os.getcwd()) not in sys.path:  # a console script's path lacks the working directory
-                sys.path.insert(0, here)
-            return import_module(where)
-        path = Path(where)
-        loader = spec_from_file_location(path.stem, path)
-        if loader is None or loader.loader is None or not path.is_file():
-            raise InvalidArgument(f"machine {spec!r}: there is no file {where}")
-        module = module_from_spec(loader)
-        loader.loader.exec_module(module)
-        return module
-    except InvalidArgument:
-        raise
-    except Exception as error:  # whatever the user's module raises while it is imported
-        raise InvalidArgument(f"machine {spec!r}: {where} can't be imported: {error!r}") from error
+    return KeyValueSubject() if spec is None else UserSubject(import_class(spec))
 
 
 # --- arguments ------------------------------------------------------------------------------------------------------

@@ -295,7 +295,7 @@ class Touch(Message, frozen=True, tag=19):
         _validate_expiry(0, self.ttl_ms)
 
 
-class CheckRange(Message, frozen=True, tag=60):
+class CheckRange(Message, frozen=True, tag=50):
     """Fail like a CompareAndSet unless [start, end) has `count` keys, none newer than version `newest`. Result: Swap.
 
     A read waits for locks, so every later write has a higher version than all that it saw. The check therefore proves
@@ -321,7 +321,7 @@ class CheckRange(Message, frozen=True, tag=60):
         check_between("count", self.count, 0, INTEGER_HIGHEST)
 
 
-class MarkRevision(Message, frozen=True, tag=61):
+class MarkRevision(Message, frozen=True, tag=51):
     """Read the revision under a shared lock on [start, end). Routed like CheckRange. Result: (history id, revision)."""
 
     shard: int
@@ -340,7 +340,7 @@ class MarkRevision(Message, frozen=True, tag=61):
         """Accept any range."""
 
 
-class Priority(Message, frozen=True, tag=62):
+class Priority(Message, frozen=True, tag=52):
     """As the last operation of a batch, tell the leader of `shard` the age of its reservation. Result: None."""
 
     shard: int
@@ -529,11 +529,11 @@ class Range(Message, frozen=True, tag=35):
         _validate_page_size(self.limit)
 
 
-class ReverseRange(Range, frozen=True, tag=64):
+class ReverseRange(Range, frozen=True, tag=54):
     """Read like Range, from the highest key down. The cursor of the Page is the `end` of the next one."""
 
 
-class Summarize(Message, frozen=True, tag=65):
+class Summarize(Message, frozen=True, tag=55):
     """Describe the first KEYS_PER_REPLY_MAX keys of [start, end) for a CheckRange. Result: Summary."""
 
     start: bytes = b""

@@ -322,7 +322,7 @@ class Select(Message, frozen=True, tag=41):
         check_between("limit", self.limit, 0, KEYS_PER_REPLY_MAX)
 
 
-class AsOf(Message, frozen=True, tag=66):
+class AsOf(Message, frozen=True, tag=56):
     """Answer `query` as of `revision`, with the statuses of Select. Result: PastResult."""
 
     history_id: int

@@ -26,6 +26,8 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
+from aegis_replication.state_machine._instances.messages import InstanceQuery
+from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._reading import READERS, check_range
 from aegis_replication.state_machine._tracking.commands import TrackingCommands
@@ -90,7 +92,7 @@ PIECE_BYTES: Final = 256 * 1024
 
 
 _ENCODER = msgspec.msgpack.Encoder()
-_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Txn)
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Txn)
 
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
@@ -137,6 +139,7 @@ class KeyValueMachine:
         "_revision",
         "_writes",
         "handlers",
+        "instances",
         "kind",
         "make_tables",
         "now_ms",
@@ -157,6 +160,7 @@ class KeyValueMachine:
         self._observer: Observer | None = None
         self.tracked: TrackedState | None = None
         self.make_tables: Callable[[], Tables] = Tables
+        self.instances = Instances(self)
         self.now_ms = self.term = 0  # the Unix time and the term of the last entry
         # What each operation does. A long one returns Steps.
         self._operations: dict[type, Callable[[Any], Any]] = {
@@ -177,6 +181,7 @@ class KeyValueMachine:
         self._writes = self._write_handlers()
         self._handlers = self._writes | {Lift: self._lift, Track: self._track} | TrackingCommands(self).handlers()
         self._handlers[Txn] = partial(apply_txn, self, self._transact)
+        self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
             **dict.fromkeys(READERS, self._read),
@@ -185,6 +190,7 @@ class KeyValueMachine:
             Stats: self._stats,
             Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
+            **self.instances.query_handlers(),
         }
 
     def __len__(self) -> int:
@@ -469,7 +475,7 @@ class KeyValueMachine:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
             why = (
-                misdirected(query, get_args(Query | TrackingQuery | Txn), self.kind)
+                misdirected(query, get_args(Query | TrackingQuery | InstanceQuery | Txn), self.kind)
                 or f"not a query of the key-value machine: {error}"
             )
             return Failure(INVALID, why)
@@ -528,7 +534,11 @@ class KeyValueMachine:
             rows = self.store.freeze(PIECE_BYTES)
         else:
             rows = map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES))
-        return chain([self._encode_head(len(self))], tracked, rows)
+        return chain(self.instances.freeze(), [self._encode_head(len(self))], tracked, rows)
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the state as the pieces by which replicas are compared."""
+        return self.instances.comparable(self.freeze)
 
     def _encode_head(self, keys: int) -> bytes:
         """Return the first piece of a snapshot that has the current revision and this number of keys."""
@@ -543,7 +553,8 @@ class KeyValueMachine:
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
-        head = _HEAD_DECODER.decode(next(stream, b""))
+        instance_tables, encoded_head = yield from self.instances.read_tables(stream)
+        head = _HEAD_DECODER.decode(encoded_head)
         if head.kind != self.kind:
             raise WrongIdentity(
                 f"a snapshot of a {head.kind!r} machine, for a {self.kind!r}: start this node with the former"
@@ -565,6 +576,7 @@ class KeyValueMachine:
             yield from self.store.attach(reference)
         else:
             yield from self.store.restore(_check_count(map(decode, chain(first, stream)), head.keys))
+        self.instances.adopt(instance_tables)
         self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
         self._rebuild_handlers()
         self._pending = None  # a snapshot may replace a half-applied entry

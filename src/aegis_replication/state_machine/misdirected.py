@@ -27,8 +27,8 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
         if not isinstance(tag, str):
             return ""
         return (
-            f"this cluster holds keys and values, and no class that has {tag!r}: start its nodes with that class as "
-            "`state_machine`, or use put() and get()"
+            f"this cluster holds keys and values, and no class that has {tag!r}: start its nodes with that class among "
+            "their `machines`, or use put() and get()"
         )
     if isinstance(tag, int):
         return f"this cluster replicates {kind}; it has no keys and values: call what {kind} has, by db.machine({kind})"

@@ -9,10 +9,11 @@ from typing import Any, Self
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
-from aegis_replication._client import batch, client
+from aegis_replication._client import batch, client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication._client.client import NamesAndTypes
 from aegis_replication._client.guards import Fence, LeaseLike
+from aegis_replication._client.machines import M
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.transactions import transaction
@@ -26,7 +27,7 @@ from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.sync.coordination import CoordinationClient
-from aegis_replication.sync.machines import MachineProxy
+from aegis_replication.sync.machines import InstanceProxy, MachineProxy
 from aegis_replication.sync.objects import ObjectHandle
 from aegis_replication.sync.operations import BackupClient, UsersClient
 from aegis_replication.transport.tls import Tls
@@ -360,7 +361,130 @@ class Snapshot:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
-class Client(CoordinationClient, UsersClient, BackupClient):
+class InstancesClient:
+    """The methods of Client for replicated StateMachine classes."""
+
+    _inner: instances.InstancesClient
+    _thread: LoopThread
+
+    @classmethod
+    def around(cls, inner: Any, thread: LoopThread) -> Self:
+        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
+        self = cls.__new__(cls)
+        self._inner, self._thread = inner, thread
+        return self
+
+    def instance(
+        self,
+        cls: type[M],
+        key: Text,
+        *,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> InstanceProxy[M]:
+        """Return an object with the commands and queries of the instance `key` of `cls`, one of the nodes' `machines`.
+
+            balance = db.instance(Account, "ada").deposit(5)
+            balance = db.instance(Account, "ada").call(Account.deposit, 5)  # the same, fully typed
+
+        The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
+        state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
+
+        A call raises CommandFailed if the method raises, and InvalidCommand if a node lacks the class.
+        """
+        return InstanceProxy.around(
+            self._inner.instance(
+                cls, key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+            ),
+            self._thread,
+        )
+
+    def instances(
+        self,
+        cls: type[StateMachine],
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1000,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[bytes]:
+        """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
+        return self._thread.iterate(
+            self._inner.instances(
+                cls,
+                prefix=prefix,
+                start=start,
+                end=end,
+                limit=limit,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
+
+    def delete_instance(
+        self, cls: type[StateMachine], key: Text, *, consistency: str | None = None, timeout: float | None = None
+    ) -> bool:
+        """Remove an instance, and return whether it existed. A later command creates it again in the initial state."""
+        return self._thread.call(self._inner.delete_instance(cls, key, consistency=consistency, timeout=timeout))
+
+    def machine(self, cls: type[StateMachine]) -> MachineProxy:
+        """Return an object with the commands and queries of `cls`, a StateMachine class that the nodes replicate.
+
+            shop = db.machine(Inventory)
+            is_reserved = shop.reserve("teapot", 3)
+
+        Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
+        If `cls` is one of the nodes' `machines`, the object stands for its instance with the empty key.
+        """
+        return MachineProxy.around(self._inner.machine(cls), self._thread)
+
+    def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        """Run a @command of a replicated StateMachine class, and return its result.
+
+            is_reserved = db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
+
+        If the command raises, the state is unchanged and CommandFailed is raised.
+        """
+        return self._thread.call(self._inner.call(method, *args, timeout=timeout, **kwargs))
+
+    def query(
+        self,
+        method: Callable[..., Any],
+        *args: Any,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Run a @query of a replicated StateMachine class, and return its result.
+
+            count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
+
+        The options are those of `get`. Raises CommandFailed if the query raised.
+        """
+        return self._thread.call(
+            self._inner.query(
+                method,
+                *args,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+                **kwargs,
+            )
+        )
+
+
+class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
     `connect`, `open` and `LocalCluster.client` make one. Any number of threads may use it at a time.
@@ -738,54 +862,6 @@ class Client(CoordinationClient, UsersClient, BackupClient):
         are reported, not raised. `timeout` applies to each step.
         """
         return self._thread.call(self._inner.recover_resources(resources, grace=grace, timeout=timeout))
-
-    def machine(self, cls: type[StateMachine]) -> MachineProxy:
-        """Return an object with the commands and queries of `cls`, the StateMachine class that the nodes replicate.
-
-            shop = db.machine(Inventory)
-            is_reserved = shop.reserve("teapot", 3)
-
-        Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
-        In a sharded cluster, this call or the first method call raises InvalidCommand.
-        """
-        return MachineProxy.around(self._inner.machine(cls), self._thread)
-
-    def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        """Run a @command of the replicated StateMachine class, and return its result.
-
-            is_reserved = db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
-
-        If the command raises, the state is unchanged and CommandFailed is raised.
-        """
-        return self._thread.call(self._inner.call(method, *args, timeout=timeout, **kwargs))
-
-    def query(
-        self,
-        method: Callable[..., Any],
-        *args: Any,
-        consistency: str | None = None,
-        replica: str = LEADER,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
-        **kwargs: Any,
-    ) -> Any:
-        """Run a @query of the replicated StateMachine class, and return its result.
-
-            count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
-
-        The options are those of `get`. Raises CommandFailed if the query raised.
-        """
-        return self._thread.call(
-            self._inner.query(
-                method,
-                *args,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-                **kwargs,
-            )
-        )
 
     def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> ObjectHandle:
         """Return a handle to the object `name`, whose type `kind` is from `aegis_replication.crdt`.

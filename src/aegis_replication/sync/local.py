@@ -21,6 +21,7 @@ from aegis_replication._server.opening import ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
@@ -108,6 +109,7 @@ class LocalCluster:
     * `size`: 1 to 9 nodes that bootstrap the cluster; `add_node` starts more.
     * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
       `kill`.
+    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
     * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
       h1, h2 and so on, and `leader` is that of the catalog.
@@ -134,6 +136,7 @@ class LocalCluster:
         *,
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
+        machines: Iterable[type[StateMachine]] = (),
         shards: int | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
@@ -146,6 +149,7 @@ class LocalCluster:
             size,
             directory=directory,
             state_machine=state_machine,
+            machines=machines,
             shards=shards,
             timeout=timeout,
             seed=seed,
@@ -242,6 +246,7 @@ def open(
     cluster: str | None = None,
     state_machine: MachineLike = None,
     store: StoreKind = "auto",
+    machines: Iterable[type[StateMachine]] = (),
     own_thread: bool = False,
     transport: TransportKind | None = None,
     tls: Tls | None = None,
@@ -299,6 +304,7 @@ def open(
 
     For every node:
 
+    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
@@ -327,6 +333,7 @@ def open(
             cluster=cluster,
             state_machine=state_machine,
             store=store,
+            machines=machines,
             own_thread=own_thread,
             transport=transport,
             tls=tls,

@@ -1,10 +1,11 @@
 """Call the methods of a replicated StateMachine class from a blocking program, as if it were a local object."""
 
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any, Concatenate, Generic, Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client import machines
+from aegis_replication._client.machines import M, P, R
 
 
 class MachineProxy:
@@ -24,11 +25,26 @@ class MachineProxy:
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._inner, name)
 
-        def asked(*args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-            return self._thread.call(method(*args, timeout=timeout, **kwargs))
+        def asked(*args: Any, **kwargs: Any) -> Any:
+            return self._thread.call(method(*args, **kwargs))
 
         asked.__name__, asked.__doc__ = name, method.__doc__
         return asked
 
     def __dir__(self) -> list[str]:
         return dir(self._inner)
+
+
+class InstanceProxy(MachineProxy, Generic[M]):
+    """The commands and queries of one instance as blocking methods. `Client.instance` makes one."""
+
+    _inner: machines.InstanceProxy[M]
+
+    def call(self, method: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a @command or @query of the instance. Type checkers verify the arguments and know the result.
+
+            balance = db.instance(Account, "ada").call(Account.deposit, 5)
+
+        Raises InvalidArgument if `method` belongs to another class, and CommandFailed if the method raises.
+        """
+        return self._thread.call(self._inner.call(method, *args, **kwargs))

@@ -32,6 +32,7 @@ from aegis_replication.errors import (
     Unavailable,
     WrongObjectType,
 )
+from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
 from aegis_replication.transport.addresses import is_unreachable
 
@@ -172,7 +173,7 @@ class ShardSplit(Unavailable):
         self.what, self.shard = what, shard
 
 
-_DESCRIBED_BY_KEY: Final = frozenset(get_args(Operation | Get)) - {DeleteRange}
+_DESCRIBED_BY_KEY: Final = frozenset(get_args(DeleteInstance | QueryInstance | Operation | Get)) - {DeleteRange}
 
 
 def describe(asked: Any) -> str:

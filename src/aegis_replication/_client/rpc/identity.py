@@ -1,6 +1,6 @@
 """Pin a client to the cluster that it reached first, even if another cluster takes over an address."""
 
-from aegis_replication._core.protocol.wire import Hello
+from aegis_replication._core.protocol.wire import RUNS_INSTANCES, Hello
 from aegis_replication.errors import Refused
 
 
@@ -10,11 +10,12 @@ class ClusterIdentity:
     The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none.
     """
 
-    __slots__ = ("_name", "is_sharded", "cluster_id")
+    __slots__ = ("_name", "has_instances", "is_sharded", "cluster_id")
 
     def __init__(self) -> None:
         self._name: str | None = None
         self.is_sharded: bool | None = None  # None: no node has answered yet
+        self.has_instances = False
         self.cluster_id = 0  # 0: not known yet
 
     def check(self, address: str, hello: Hello, cluster_id: int) -> None:
@@ -31,6 +32,7 @@ class ClusterIdentity:
                 hello.is_sharded,
                 self.cluster_id or cluster_id,
             )
+            self.has_instances |= hello.is_sharded or bool(hello.features & RUNS_INSTANCES)
             return
         raise Refused(
             f"{address} belongs to {other}, unlike the first node that this client reached: check the addresses, and "

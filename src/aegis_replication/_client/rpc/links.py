@@ -103,6 +103,11 @@ class Links:
         return self._identity.is_sharded
 
     @property
+    def has_instances(self) -> bool:
+        """Whether a handshake has shown that classes run as instances beside keys, and not as the only machine."""
+        return self._identity.has_instances
+
+    @property
     def replacement(self) -> str:
         """If only nodes of another cluster answer, the reason for refusing them; otherwise ""."""
         return "" if self.addresses() else self._mismatch

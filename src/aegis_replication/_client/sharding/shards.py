@@ -30,6 +30,7 @@ from aegis_replication.errors import (
     Unavailable,
 )
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine._instances.messages import QueryInstance
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     Batch,
@@ -97,14 +98,22 @@ class Shards:
         """Return the coroutine that reads a key, the first page of a range, or the number of its keys."""
         return self._retry_on_split(partial(_read, query, reading), seconds)
 
-    async def scan(self, query: Range, reading: Reading | None, seconds: float) -> AsyncIterator[list[KeyValue]]:
-        """Yield a whole range in parts of about `query.limit` items, each within `seconds`."""
+    async def scan(
+        self, query: Range, reading: Reading | None, seconds: float, make_query: Callable[..., Any] | None = None
+    ) -> AsyncIterator[list[KeyValue]]:
+        """Yield a whole range in parts of about `query.limit` items, each within `seconds`.
+
+        `make_query(start, end, limit)` returns the query to send instead of each Range. Its result must be a Page.
+        """
         layout = self._layouts.newest()
         merge = layout.merge_for(query)
         while not merge.is_done:
             deadline = _deadline(seconds)
+            queries = merge.requests(query.limit)
+            if make_query is not None:
+                queries = {shard: make_query(each.start, each.end, each.limit) for shard, each in queries.items()}
             try:
-                items = merge.add(await _ask_each(layout, merge.requests(query.limit), reading, deadline))
+                items = merge.add(await _ask_each(layout, queries, reading, deadline))
             except ShardSplit as split:
                 layout = await self._after(split, layout, deadline)
                 merge = layout.merge_for(query)
@@ -263,10 +272,12 @@ async def read_keys(
     return [next(items[shard]) for shard in owners]
 
 
-async def _read(query: Get | Range | Count, reading: Reading | None, layout: Layout, seconds: float) -> Any:
+async def _read(
+    query: Get | QueryInstance | Range | Count, reading: Reading | None, layout: Layout, seconds: float
+) -> Any:
     """Return the result of a query from the shards of `layout`."""
-    if isinstance(query, Get):
-        return decode_result(Get, await layout.group_of(query.key).ask(query, reading, seconds))
+    if isinstance(query, (Get, QueryInstance)):
+        return decode_result(type(query), await layout.group_of(query.key).ask(query, reading, seconds))
     shards, deadline = layout.ids_of_range(query.start, query.end), _deadline(seconds)
     if isinstance(query, Count):
         return sum((await _ask_each(layout, dict.fromkeys(shards, query), reading, deadline)).values())

@@ -12,6 +12,7 @@ from aegis_replication._core.protocol.management import Describe, decode_managem
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication.state_machine._instances.messages import InstanceCommand, InstanceQuery
 from aegis_replication.state_machine.commands import Command, Get, Put, Query
 from aegis_replication.state_machine.coordination import (
     HistoryCommand,
@@ -27,10 +28,15 @@ _SHOWN_BYTES: Final = 60
 _ADMIN: Final = "admin on the whole cluster"
 
 _KEY_COMMAND: Final = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Txn | Prepare | Commit | Resolution | None]
+    tuple[
+        bytes,
+        int,
+        int,
+        Command | LeaseCommand | HistoryCommand | InstanceCommand | Txn | Prepare | Commit | Resolution | None,
+    ]
 )
 _OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
-_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Txn | Unsettled)
+_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Txn | Unsettled)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):

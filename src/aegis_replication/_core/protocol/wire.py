@@ -67,7 +67,7 @@ HELLO: Final = 255
 
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
 TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, leases and expiring keys
-RESERVES_KEYS: Final = 1 << 14  # knows RESERVE
+RESERVES_KEYS: Final = 1 << 13  # knows RESERVE
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -142,6 +142,9 @@ FEATURES: Final = (
     TRACKS_CHANGES | COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
 )
 """The bits that this program sets in `Hello.features`."""
+
+RUNS_INSTANCES: Final = 1 << 14
+"""From a node: it was started with classes beside its keys."""
 
 REPORTS_ORIGIN: Final = 1 << 7
 """From a client: it accepts the notices below. From a client port: `origin` 0 means "in no cluster yet"."""

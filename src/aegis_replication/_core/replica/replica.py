@@ -41,11 +41,11 @@ from aegis_replication.errors import (
     InvalidArgument,
     InvalidCommand,
 )
-from aegis_replication.log import NOTHING
+from aegis_replication.log import FORMAT_COORDINATION, NOTHING
+from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
 from aegis_replication.state_machine.coordination import Renew
 from aegis_replication.state_machine.key_value import key_value_of
-from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
 
 class Replica:
@@ -294,6 +294,11 @@ class Replica:
                 return
             if type(command) is Renew:
                 add = self.intake.add_reserved
+        elif self.ticker is not None and type(checked[3]) in (CallInstance, DeleteInstance):
+            body = self.programs.complete_for_instance(body, checked[3], self.node)
+            if self.raft.configuration.format < FORMAT_COORDINATION:
+                effects.replies.append(reply_with(caller, *self.ticker.explain_old_format("instances of classes")))
+                return
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
             return
         if (
@@ -344,9 +349,10 @@ class Replica:
         """Warn operators if `peer` runs a user's commands on another minor version of Python; once for each version."""
         own = self.raft.peer_infos[self.node].python
         is_mixed = bool(own and python) and minor_version(own) != minor_version(python)
-        if is_mixed and self.programs.kind != KEYS_AND_VALUES and self._warned_pythons.get(peer) != python:
+        if is_mixed and self.programs.user_classes and self._warned_pythons.get(peer) != python:
             self._warned_pythons[peer] = python
-            why = f"{peer} runs {self.programs.kind} on Python {python}, {self.node} on {own}: {MIXED_PYTHON}"
+            classes = ", ".join(self.programs.user_classes)
+            why = f"{peer} runs {classes} on Python {python}, {self.node} on {own}: {MIXED_PYTHON}"
             raft = self.raft
             effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
 

@@ -75,7 +75,7 @@ class Ticker:
         """Queue a Track on the leader unless one is pending. Return a Failure if that isn't possible."""
         replica = self._replica
         if replica.raft.configuration.format < FORMAT_COORDINATION:
-            return self._explain_old_format()
+            return self.explain_old_format("watches, leases, expiring keys, snapshots and ranges in transactions")
         if replica.full:
             return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
         if self.pending:
@@ -83,11 +83,10 @@ class Ticker:
         history_id = make_history_id(replica.raft.origin, replica.node, replica.group, replica.wall_ms)
         return self._queue(Track(history_id, bytes_max=HISTORY_BYTES if replica.waits is None else SHARD_HISTORY_BYTES))
 
-    def _explain_old_format(self) -> Failure:
+    def explain_old_format(self, features: str) -> Failure:
         """Return the refusal that names the members which keep the group at an older entry format."""
         raft = self._replica.raft
         members, infos = sorted(raft.configuration.members), raft.peer_infos
-        features = "watches, leases, expiring keys, snapshots and ranges in transactions"
         what = f"{features} need entry format {FORMAT_COORDINATION} on all members"
         if old := [node for node in members if node in infos and infos[node].format_highest < FORMAT_COORDINATION]:
             return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")

@@ -16,6 +16,8 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine._instances.snapshots import Cut
+from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
@@ -138,10 +140,12 @@ class ShardState(Participant):
 
     def weigh(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
-        start, length = b"", min(max(len(self) // _RUNS, 1), STEP_KEYS)
-        while run := list(islice(self.store.items(start), length)):
-            yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
-            start = run[-1][0] + b"\0"
+        stores = [self.store, *[table.rows for table in self.instances.tables.values()]]
+        for store in stores:
+            start, length = b"", min(max(len(store) // _RUNS, 1), STEP_KEYS)
+            while run := list(islice(store.items(start), length)):
+                yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
+                start = run[-1][0] + b"\0"
 
     def ignore_releases(self) -> None:
         """Keep what is split off until the next split. Only for replaying a log outside of a running group."""
@@ -161,11 +165,13 @@ class ShardState(Participant):
             pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
         self._revision = revision
         tracked = yield from self._take_tracked(command)
+        cut = Cut(command.at, command.strategy == "hash", lambda key: token_of(command.strategy, key) >= command.at)
+        instances = yield from self.instances.split_off(cut)
         self.generation += 1
         head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
         inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
-        self.split_off = SplitOff(command.at, self.generation, (head, *tracked, *pieces), inherited)
+        self.split_off = SplitOff(command.at, self.generation, (*instances, head, *tracked, *pieces), inherited)
         return True
 
     def _take_range(self, at: bytes) -> Steps:
@@ -218,6 +224,19 @@ class ShardState(Participant):
             return super().freeze()
         first = self.split_off.freeze() if self.split_off else [_head(self.generation, 0)]
         return chain(self.store.resolve(first) if isinstance(self.store, PersistentStore) else first, super().freeze())
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the pieces by which replicas are compared.
+
+        Instances that were split off are left to the new shard, because their bytes depend on the class's version.
+        """
+        split_off = self.split_off
+        if split_off is not None and is_head(split_off.pieces[0]):
+            self.split_off = msgspec.structs.replace(split_off, pieces=())
+        try:
+            return super().comparable_pieces()
+        finally:
+            self.split_off = split_off
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""

@@ -106,7 +106,7 @@ class Commit(Message, frozen=True, tag=9):
         self.part.validate(limits)
 
 
-class Defer(Message, frozen=True, tag=63):
+class Defer(Message, frozen=True, tag=53):
     """Replaces a Commit that would write the reserved `key`. Result: the Vote "locked", whose results hold the key.
 
     The refusal goes through the log, so that the session answers instead if an earlier copy of the Commit was applied.

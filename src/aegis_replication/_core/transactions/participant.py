@@ -27,6 +27,7 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE
+from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._tracking.items import expiry_of
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Query
@@ -50,7 +51,7 @@ _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
 
 _encode = msgspec.msgpack.Encoder().encode
-_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | Unsettled)
+_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Unsettled)
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
 _INTENT: Final = msgspec.msgpack.Decoder(Intent)
 _RECORDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])

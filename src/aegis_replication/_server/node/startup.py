@@ -25,6 +25,7 @@ from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.storage._state.node_state import DiskState
@@ -86,7 +87,12 @@ def make_engine(
         groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
         return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), remember=remember)
     options.shards.check_values()
-    make_machine = partial(shard_machine, options.shard_limits)
+    classes = [cls for machine in machines.values() for cls in classes_of(machine)]
+
+    def make_machine() -> Machine:
+        """Return the machine for a shard, with the classes of `machines`."""
+        return with_classes(shard_machine(options.shard_limits), classes)
+
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])

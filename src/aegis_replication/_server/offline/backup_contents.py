@@ -51,6 +51,7 @@ def read_contents(backup: BackupReader) -> BackupContents:
             instances += 1
             continue
         machine.restore(chain((first,), pieces))
+        instances += sum(state.instances.counts().values())
         if state.tracked is not None:  # a lease may be known to several shards
             leases.update(lease.id for lease in state.tracked.leases.snapshot())
     users = list_users(decode_configuration(backup.meta.configuration).access)

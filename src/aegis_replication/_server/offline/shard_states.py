@@ -49,16 +49,16 @@ class ShardStates:
             self.misfits.add(shard.id)
             self.shards[shard.id] = replace(shard, generation=max(shard.generation, least_generation))
         is_parent = least_generation < shard.generation
-        self.sources[shard.id], self.keys[shard.id] = shard.id, len(shard_state_of(self._fit(machine, shard)))
+        self.sources[shard.id], self.keys[shard.id] = shard.id, _count_keys(self._fit(machine, shard))
         if not is_parent:
-            self.keys[shard.id] += len(shard_state_of(_loaded(state.split_off)))
+            self.keys[shard.id] += _count_keys(_loaded(state.split_off))
         return is_parent
 
     def _find_source(self, shard: Shard, parents: Iterable[Shard]) -> None:
         """Look for the keys of a shard without a copy in those from which it may have been split off."""
         for parent in parents:
             if parent.start < shard.start and (machine := self._inherit(parent.id, shard)):
-                self.sources[shard.id], self.keys[shard.id] = parent.id, len(shard_state_of(machine))
+                self.sources[shard.id], self.keys[shard.id] = parent.id, _count_keys(machine)
                 return
 
     def state(self, shard: Shard) -> SessionMachine:
@@ -90,7 +90,7 @@ class ShardStates:
         for machine in (_loaded(kept), whole):
             self._cut(machine, shard.end)
             heir = _loaded(self._cut(machine, shard.start))
-            if len(shard_state_of(heir)) or (kept is not None and kept.at == shard.start):
+            if _count_keys(heir) or (kept is not None and kept.at == shard.start):
                 return heir
         return None
 
@@ -107,6 +107,12 @@ class ShardStates:
     def _resolve(self, machine: SessionMachine, transactions: Iterable[TransactionId]) -> None:
         """Commit the prepared transactions whose commit is on record in some copy, and abort the others."""
         _carry_out(machine, Resolve(tuple((each, each in self._committed) for each in transactions)))
+
+
+def _count_keys(machine: SessionMachine) -> int:
+    """Return the number of keys and instances in the machine of a shard."""
+    state = shard_state_of(machine)
+    return len(state) + sum(state.instances.counts().values())
 
 
 def _requiring_lift(split_off: SplitOff) -> SplitOff:

@@ -5,6 +5,7 @@ from aegis_replication.simulation.mutants.backpressure import PRESSURE
 from aegis_replication.simulation.mutants.comparison import COMPARISON
 from aegis_replication.simulation.mutants.consensus import CONSENSUS
 from aegis_replication.simulation.mutants.disk_store import DISK_STORE
+from aegis_replication.simulation.mutants.instances import INSTANCES
 from aegis_replication.simulation.mutants.machine import MACHINE
 from aegis_replication.simulation.mutants.members import MEMBERS
 from aegis_replication.simulation.mutants.mutant import Mutant
@@ -39,6 +40,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *OBJECTS,
     *SHARDS,
     *SPLITS,
+    *INSTANCES,
     *TRANSACTIONS,
     *RANGES,
     *REGRESSIONS,

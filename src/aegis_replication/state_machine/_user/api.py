@@ -82,7 +82,10 @@ class StateMachine:
     """The time of the running command in ms since 1970, by the leader's clock: equal on every replica, never falls."""
 
     index: int = 0
-    """The position in the log of the running command's entry. Commands of one batch share it."""
+    """The position in the log of the running command's entry. Commands of one batch share it.
+
+    In an instance, which may change shards and logs, it is the number of the instance's commands, counted from 1.
+    """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -112,6 +115,9 @@ class StateMachine:
         return machine
 
     def __setattr__(self, name: str, value: Any) -> None:
+        if name in self._aegis_attributes:
+            object.__setattr__(self, name, value)
+            return
         on_class = inspect.getattr_static(type(self), name, None)
         # A test of the class may set clock_ms and index.
         if not (hasattr(on_class, "__set__") or name in ("clock_ms", "index")):
@@ -202,7 +208,7 @@ class Replicated:
 class Method:
     """A marked method as messages: its arguments are a tagged array, its result is encoded by its annotation."""
 
-    __slots__ = ("_decode", "_shorter", "arguments", "kind", "name", "result", "signature")
+    __slots__ = ("_decode", "_shorter", "arguments", "kind", "name", "positions", "result", "signature")
 
     def __init__(self, function: Callable[..., Any]) -> None:
         kind = getattr(function, MARK, None)
@@ -224,6 +230,8 @@ class Method:
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _message(self.name, fields)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
+        # How many positional arguments a call may have.
+        self.positions = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
         self._shorter = {count: _message(self.name, fields[:count]) for count in range(len(fields))}
 
@@ -269,6 +277,8 @@ def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Str
     Raises InvalidArgument if the arguments don't fit the signature, and InvalidCommand if one is of the wrong type.
     """
     method = method_of(getattr(function, "__func__", function))
+    if not kwargs and len(args) in method.positions:
+        return method.message(args)
     try:
         bound = method.signature.bind(None, *args, **kwargs)
     except TypeError as error:

@@ -49,6 +49,18 @@ def in_order(value: Any) -> Any:
     return value
 
 
+def set_defaults(value: Any) -> None:
+    """Set the fields of dataclasses within `value` that decoding has left to the default on their class."""
+    kind: Any = type(value)
+    if hasattr(kind, "__dataclass_fields__"):
+        for name in _fields(kind):
+            _put(value, name, getattr(value, name))
+    if parts_of := _kind(kind)[1]:
+        for part in (*value, *parts_of(value)) if kind is dict else parts_of(value):
+            if type(part) not in _HOLD_NOTHING:
+                set_defaults(part)
+
+
 def lost_type(value: Any, *, has_parts: bool = True) -> str:
     """Return the name of the first type within `value` that a snapshot turns into a builtin one, such as defaultdict.
 

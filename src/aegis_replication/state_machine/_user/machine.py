@@ -82,9 +82,9 @@ class _Value:
 
     __slots__ = ("_codec", "watched", "where")
 
-    def __init__(self, hint: Any, where: str) -> None:
+    def __init__(self, hint: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
-        self._codec = Codec(hint)
+        self._codec = codec(hint)
         # Whether its value can change without being set.
         self.watched = self._codec.shape.mutable
 
@@ -119,6 +119,14 @@ class _Value:
         warn_of_lost_type(self.where, value, has_parts=self._codec.shape.has_parts)
         return True
 
+    def encode(self, value: Any) -> bytes:
+        """Return the whole value as bytes."""
+        return self._codec.encode(value)
+
+    def decode(self, data: bytes, journal: Journal) -> Any:
+        """Return the value that `encode` wrote."""
+        return self._codec.restored(data)
+
     def freeze(self, value: Any) -> Iterator[bytes]:
         """Return the value as of now in encoded parts."""
         encoded = self._codec.encode(value)
@@ -135,12 +143,12 @@ class _Table:
 
     __slots__ = ("_class", "_keys", "_pair", "_pairs", "_values", "watched", "where")
 
-    def __init__(self, key: Any, value: Any, where: str) -> None:
+    def __init__(self, key: Any, value: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
-        self._keys = Codec(key)
-        self._values = Codec(value, beside_set=self._keys.shape.has_set)
+        self._keys = codec(key)
+        self._values = codec(value, beside_set=self._keys.shape.has_set)
         pair: Any = tuple[key, value]
-        self._pair, self._pairs = Codec(pair), Codec(list[pair])
+        self._pair, self._pairs = codec(pair), codec(list[pair])
         self._class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
         self.watched = False
 
@@ -169,6 +177,14 @@ class _Table:
             return True
 
         journal.remember(name, lambda: state.__setitem__(name, before), settle)
+
+    def encode(self, value: TrackedDict) -> bytes:
+        """Return all items as bytes."""
+        return self._pairs.encode(list(dict.items(value)))
+
+    def decode(self, data: bytes, journal: Journal) -> TrackedDict:
+        """Return the dict that `encode` wrote."""
+        return self._class(dict(self._pairs.restored(data)), self.where, self._keys, self._values, journal)
 
     def freeze(self, value: TrackedDict) -> Iterator[bytes]:
         """Return the items as of now in encoded parts."""
@@ -204,13 +220,13 @@ class UserMachine:
 
     __slots__ = ("_attributes", "_beginning", "_journal", "_queries", "_query", "handlers", "kind", "machine")
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
         self.machine = machine
         if REPLICATED in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is replicated already: give each node an instance of its own")
         self._journal = Journal()
-        self._attributes = _attributes(machine)
+        self._attributes = _attributes(machine, codec)
         for name, attribute in self._attributes.items():
             if name not in machine.__dict__:
                 raise InvalidArgument(f"{attribute.where} has no value: set it in __init__ or in the class body")
@@ -368,6 +384,11 @@ class UserMachine:
                 )
             parts[piece.attribute].append(piece.data)
             yield
+        state = yield from self.decode_parts(parts)
+        self.machine.__dict__.update(state, clock_ms=head.clock_ms, index=head.index)
+
+    def decode_parts(self, parts: dict[str, list[bytes]]) -> Generator[None, None, dict[str, Any]]:
+        """Return the value of each attribute, in steps. An attribute that `parts` lacks gets its initial value."""
         state: dict[str, Any] = {}
         for name, each in self._attributes.items():
             try:
@@ -376,7 +397,7 @@ class UserMachine:
                 raise IncompatibleVersion(
                     f"a snapshot of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"
                 ) from None
-        self.machine.__dict__.update(state, clock_ms=head.clock_ms, index=head.index)
+        return state
 
 
 def _pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[bytes]:
@@ -414,7 +435,7 @@ def _failure(error: BaseException) -> Failure:
     return Failure(FAILED, [type(error).__name__, text.encode(errors="replace").decode()])
 
 
-def _attributes(machine: StateMachine) -> dict[str, "_Value | _Table"]:
+def _attributes(machine: StateMachine, codec: type[Codec]) -> dict[str, "_Value | _Table"]:
     """Return how each attribute is stored, in alphabetical order. Raises InvalidArgument for one that can't be."""
     owner = type(machine).__qualname__
     hints = hints_of(type(machine), owner)
@@ -423,7 +444,7 @@ def _attributes(machine: StateMachine) -> dict[str, "_Value | _Table"]:
         where, hint = f"{owner}.{name}", hints[name]
         try:
             pair = key_and_value(hint)
-            found[name] = _Table(*pair, where) if pair else _Value(hint, where)
+            found[name] = _Table(*pair, where, codec) if pair else _Value(hint, where, codec)
         except Unsupported as error:
             raise InvalidArgument(f"{where} {error}") from None
     return found
@@ -446,7 +467,7 @@ def _methods(cls: type) -> dict[str, Method]:
     return found
 
 
-def _instance_of(cls: type[StateMachine]) -> StateMachine:
+def instance_of(cls: type[StateMachine]) -> StateMachine:
     """Make an instance of a user's class. Raises InvalidArgument if its `__init__` needs arguments."""
     try:
         signature(cls).bind()
@@ -464,7 +485,7 @@ def machine_for(machine: Any = None) -> Machine:
     wrapped with sessions. A whole Machine is returned as it is. Raises InvalidArgument for anything else.
     """
     if isinstance(machine, type) and issubclass(machine, StateMachine):
-        machine = _instance_of(machine)
+        machine = instance_of(machine)
     if machine is None:
         return SessionMachine(KeyValueMachine())
     if isinstance(machine, StateMachine):

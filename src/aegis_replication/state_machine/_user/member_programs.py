@@ -7,6 +7,8 @@ command that some member can't read before it is in the log, and names the membe
 The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
 and the other members use their own default for it.
+
+The description of a key-value machine is followed by those of its classes. Earlier releases ignore that part.
 """
 
 import zlib
@@ -18,12 +20,20 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
+from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand
+from aegis_replication.state_machine._instances.state import explain_missing
 from aegis_replication.state_machine._user.api import StateMachine, hints_of
+from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
 from aegis_replication.state_machine._user.type_forms import Form, form_of, records_in, type_of
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.sessions import SessionMachine
 
 _PLAIN_BYTES_MAX: Final = 256 * 1024
 """How large a description may be once it is unpacked. It comes from a peer, which may be at fault."""
+
+_DESCRIPTION_BYTES_MAX: Final = 3_000
+"""The space in a handshake for the descriptions of a key-value machine and its classes."""
 
 MIXED_PYTHON: Final = (
     "a command may come to other results there, such as sums of floats, and divide the replicas; upgrade all nodes soon"
@@ -37,6 +47,9 @@ _COMMAND: msgspec.msgpack.Decoder[tuple[bytes, int, int, msgspec.Raw]] = msgspec
 )
 _PARTS: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _NIL: Final = b"\xc0"
+_CLASSES: Final = msgspec.msgpack.Decoder(dict[str, bytes])
+_WITHOUT_SESSION: Final = _encode((b"", 0, 0, None)).removesuffix(_NIL)
+"""The bytes that precede the body of a command without a session."""
 
 IsSame: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
 """A predicate: whether another program decodes the argument at a position to the value that the caller meant."""
@@ -77,7 +90,17 @@ def describe_commands(machine: Machine) -> bytes:
     if not commands:
         return b""
     commands.sort(key=lambda command: str(command.tag))
-    return zlib.compress(_encode((getattr(inner, "kind", ""), commands)), 9)
+    description = zlib.compress(_encode((getattr(inner, "kind", ""), commands)), 9)
+    return description + _describe_classes(machine, _DESCRIPTION_BYTES_MAX - len(description))
+
+
+def _describe_classes(machine: Machine, bytes_max: int) -> bytes:
+    """Describe the classes of a key-value machine. If they exceed `bytes_max`, the largest ones are only named."""
+    classes = {runner.kind: describe_commands(SessionMachine(runner)) for runner in runners_of(machine)}
+    for name in sorted(classes, key=lambda name: -len(classes[name])):
+        if len(_encode(classes)) > bytes_max:
+            classes[name] = b""
+    return _encode(classes) if classes else b""
 
 
 def state_format(machine: Machine) -> int:
@@ -87,12 +110,16 @@ def state_format(machine: Machine) -> int:
     An object in it is written with all fields that its class has, and a later version of the class may have more.
     """
     state = getattr(getattr(machine, "inner", None), "machine", None)
-    if not isinstance(state, StateMachine):
-        return COMPARABLE_FORMAT
-    hints = hints_of(type(state), type(state).__qualname__)
-    forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in state._aegis_attributes]
-    records = sorted({_encode(record) for form in forms for record in records_in(form)})
-    return COMPARABLE_FORMAT + (crc32(b"".join([type(state).__name__.encode(), *records])) << 8)
+    if isinstance(state, StateMachine):
+        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _records_of(type(state))) << 8)
+    return COMPARABLE_FORMAT + (crc32(b"".join(map(_records_of, classes_of(machine)))) << 8)
+
+
+def _records_of(cls: type[StateMachine]) -> bytes:
+    """Return the encoded forms of all classes with fields that the state of `cls` holds."""
+    hints = hints_of(cls, cls.__qualname__)
+    forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in cls._aegis_attributes]
+    return b"".join(sorted({_encode(record) for form in forms for record in records_in(form)}))
 
 
 def minor_version(python: str) -> str:
@@ -109,13 +136,14 @@ def _command(info: Any) -> Command:
 class Program:
     """The commands that one program reads, made from its description."""
 
-    __slots__ = ("_decoders", "commands", "kind")
+    __slots__ = ("_decoders", "classes", "commands", "kind")
 
     def __init__(self, description: bytes) -> None:
         """Raise ValueError for bytes that are no description."""
         try:
-            plain = zlib.decompressobj().decompress(description, _PLAIN_BYTES_MAX)
-            self.kind, commands = _DESCRIPTION.decode(plain)
+            stream = zlib.decompressobj()
+            self.kind, commands = _DESCRIPTION.decode(stream.decompress(description, _PLAIN_BYTES_MAX))
+            self.classes = _CLASSES.decode(stream.unused_data) if stream.unused_data else {}  # descriptions by name
         except (zlib.error, *UNDECODABLE) as error:
             raise ValueError(f"not a description of commands: {error}") from None
         self.commands = {command.tag: command for command in commands}
@@ -159,10 +187,12 @@ class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
     __slots__ = (
+        "_classes",
         "_decode",
         "_descriptions",
         "_differing",
         "_has_defaults",
+        "_machine",
         "_member_count",
         "_other_machines",
         "_own",
@@ -192,6 +222,9 @@ class MemberPrograms:
         # Members that were started with another machine by mistake. They can carry out nothing that is logged here.
         self._other_machines: dict[NodeId, Program] = {}
         self._member_count = 1
+        self._machine = machine
+        # For each class of a key-value machine, the members' versions of it.
+        self._classes = {runner.kind: MemberPrograms(SessionMachine(runner)) for runner in runners_of(machine)}
 
     def note_program(self, node: NodeId, description: bytes) -> None:
         """Note which commands another member's program reads, as it describes them itself."""
@@ -207,10 +240,15 @@ class MemberPrograms:
                 self._other_machines[node] = program
             else:
                 self._differing[node] = program
+        known = self._differing.get(node, self._own_program)
+        for name, versions in self._classes.items():
+            versions.note_program(node, known.classes.get(name, b"") if known else b"")
 
     def set_members(self, members: Collection[NodeId]) -> None:
         """Note who the members are, and forget nodes that are none any more."""
         self._member_count = len(members)
+        for versions in self._classes.values():
+            versions.set_members(members)
         for node in self._descriptions.keys() - set(members):
             del self._descriptions[node]
             self._differing.pop(node, None)
@@ -252,6 +290,34 @@ class MemberPrograms:
                     "from the members if it is gone for good. Nothing was done"
                 )
         return _encode((session, sequence, floor, [tag, *arguments[:count]]))
+
+    def complete_for_instance(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
+        """Check and complete the call within a command whose decoded body is `asked`, as `complete` does for others.
+
+        Raises InvalidCommand if the call is malformed, or if a member lacks the class or can't read the call.
+        """
+        name, versions = asked.class_name, self._classes.get(asked.class_name)
+        if versions is None:
+            raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
+        for node, program in self._differing.items():
+            if program is not None and name not in program.classes:
+                raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
+        if not isinstance(asked, CallInstance):
+            return command
+        call = _WITHOUT_SESSION + asked.call
+        try:
+            versions._machine.check(call)
+        except InvalidCommand as error:
+            raise InvalidCommand(versions.explain_unknown(call, leader) or str(error)) from None
+        if (completed := versions.complete(call)) is call:
+            return command
+        body = CallInstance(name, asked.key, completed.removeprefix(_WITHOUT_SESSION))
+        return _encode((*_COMMAND.decode(command)[:3], body))
+
+    @property
+    def user_classes(self) -> list[str]:
+        """The names of the users' classes that this node runs in the group."""
+        return list(self._classes) if self.kind == KEYS_AND_VALUES else [self.kind]
 
     def find_own_mistake(self) -> str:
         """Say, for operators, that most members replicate one other machine than this node; "" if they don't.

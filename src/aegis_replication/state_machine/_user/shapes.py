@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 from msgspec import inspect
 
-from aegis_replication.state_machine._user.containers import in_order, instead_of
+from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
 
 SIGNED_64 = range(-(2**63), 2**63)
 
@@ -29,6 +29,7 @@ class Shape(NamedTuple):
     has_other_keys: bool = False  # whether values hold dicts whose keys aren't text, which msgspec can't sort
     has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
     has_parts: bool = False  # whether a value can hold others that can be changed in place
+    has_defaults: bool = False  # whether values hold dataclasses with optional fields
 
     def joined(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
@@ -39,6 +40,7 @@ class Shape(NamedTuple):
             self.has_other_keys or other.has_other_keys,
             self.has_post_init or other.has_post_init,
             self.has_parts or other.has_parts,
+            self.has_defaults or other.has_defaults,
         )
 
     def holding(self, *, mutable: bool = True, **own: bool) -> "Shape":
@@ -144,7 +146,8 @@ class _Walk:
             case inspect.StructType(cls=cls, fields=fields):
                 return self._fields(cls, fields, cls.__struct_config__.frozen)
             case inspect.DataclassType(cls=cls, fields=fields):
-                return self._fields(cls, fields, cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+                shape = self._fields(cls, fields, cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+                return shape.joined(Shape(has_defaults=not all(field.required for field in fields)))
             case inspect.NamedTupleType(cls=cls, fields=fields):
                 return self._fields(cls, fields, True)
             case inspect.TypedDictType(cls=cls, fields=fields):
@@ -263,3 +266,19 @@ class Codec:
             raise TypeError(f"{len(encoded):,} bytes, {RESULT_BYTES_MAX:,} are the most: answer in parts")
         settled = self.decode(encoded)
         return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled
+
+
+class CompletingCodec(Codec):
+    """A Codec whose restored values encode to the same bytes, whichever version of their dataclasses wrote them.
+
+    Otherwise a field that an earlier version lacked would stay absent from the encoding.
+    """
+
+    __slots__ = ()
+
+    def restored(self, data: bytes) -> Any:
+        """Return the value that `encode` wrote, with all fields set."""
+        value = self.in_order(self.decode(data))
+        if self.shape.has_defaults:
+            set_defaults(value)
+        return value

@@ -7,14 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from aegis_replication import StateMachine, command
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, Rebalance
 from aegis_replication.errors import (
     DeadlineExceeded,
     InvalidArgument,
-    InvalidCommand,
     NotEverywhere,
     OutcomeUnknown,
     Refused,
@@ -286,17 +284,6 @@ async def test_batches_and_transactions_work_within_one_shard(cluster: FakeShard
 
 
 # --- the cluster ---
-
-
-class Bell(StateMachine):
-    @command
-    def ring(self) -> None: ...
-
-
-@story
-async def test_a_replicated_class_is_refused_by_name(cluster: FakeShards, db: Client) -> None:
-    with pytest.raises(InvalidCommand, match=r"machine\(\).*without \[sharding\]"):
-        await db.machine(Bell).ring()
 
 
 @story

@@ -1,0 +1,56 @@
+"""Deposit into accounts on 8 shards while a node joins, a shard splits and a node is killed.
+
+python examples/sharded_accounts.py [ACCOUNTS]  # 500 by default; try 100000
+"""
+
+import asyncio
+import sys
+import time
+
+import aegis_replication as aegis
+from aegis_replication.cluster import Cluster
+
+NAMES = [f"account/{number}" for number in range(int(sys.argv[1]) if sys.argv[1:] else 500)]
+
+
+class Account(aegis.StateMachine):
+    balance: int = 0
+
+    @aegis.command
+    def deposit(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+
+
+async def for_all(label: str, call) -> set[int]:
+    """Call for each name, 500 at a time. Print the rate, and return the distinct results."""
+    results, began = set(), time.perf_counter()
+    for first in range(0, len(NAMES), 500):
+        results.update(await asyncio.gather(*map(call, NAMES[first : first + 500])))
+    print(f"{label}: {len(NAMES) / (time.perf_counter() - began):,.0f} commands a second")
+    return results
+
+
+async def disturb(local: aegis.LocalCluster, db: aegis.Client) -> None:
+    print("joined:", await local.add_node())
+    await Cluster(db).wait_at_rest()
+    print("shards after a split:", len((await Cluster(db).split(await db.shard_of(NAMES[0]))).shards))
+    await local.kill("n1")
+    print("killed: n1")
+
+
+async def main() -> None:
+    async with aegis.LocalCluster(3, shards=8, machines=[Account], timeout=60) as local:
+        db = local.client()
+        await for_all("put", lambda name: db.put(name, "5"))
+        balances = [await for_all("deposit", lambda name: db.instance(Account, name).deposit(5))]
+        disturbing, is_last = asyncio.create_task(disturb(local, db)), False
+        while not is_last:
+            is_last = bool((await asyncio.wait([disturbing], timeout=0.2))[0])
+            balances.append(await for_all("deposit, disturbed", lambda name: db.instance(Account, name).deposit(5)))
+        await disturbing
+        print("accounts:", len([key async for key in db.instances(Account)]))
+        print("each deposit was counted once:", balances == [{5 * (turn + 1)} for turn in range(len(balances))])
+
+
+asyncio.run(main())

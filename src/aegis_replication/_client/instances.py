@@ -1,0 +1,195 @@
+"""The methods of Client that call replicated classes and their instances."""
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_of
+from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import Reading, reading_of
+from aegis_replication._client.sharding.shards import Shards
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.state_machine._instances.messages import (
+    CallInstance,
+    DeleteInstance,
+    ListInstances,
+    QueryInstance,
+)
+from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, StateMachine, call
+from aegis_replication.state_machine.commands import Page, Range, encode_query, text_key
+
+_NO_KEY: Final = b""
+"""The key of the instance that `machine`, `call` and `query` address in a cluster with `machines`."""
+
+
+class InstancesClient:
+    """The methods of Client for replicated StateMachine classes."""
+
+    timeout: float
+    _exchange: Exchange
+    _home: Group
+    _shards: Shards | None
+
+    def instance(
+        self,
+        cls: type[M],
+        key: Text,
+        *,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> InstanceProxy[M]:
+        """Return an object with the commands and queries of the instance `key` of `cls`, one of the nodes' `machines`.
+
+            balance = await db.instance(Account, "ada").deposit(5)
+            balance = await db.instance(Account, "ada").call(Account.deposit, 5)  # the same, fully typed
+
+        The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
+        state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
+
+        A call raises CommandFailed if the method raises, and InvalidCommand if a node lacks the class.
+        """
+        target = (class_name_of(cls), text_key(key))
+        options: dict[str, Any] = {"consistency": consistency, "replica": replica, "max_staleness": max_staleness}
+        return InstanceProxy(
+            cls,
+            partial(self._call_instance, *target, timeout=timeout),
+            partial(self._query_instance, *target, timeout=timeout, **options),
+        )
+
+    async def instances(
+        self,
+        cls: type[StateMachine],
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 1_000,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[bytes]:
+        """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
+        name, keys = class_name_of(cls), Range(*key_range(prefix, start, end), page_limit(limit))
+        where = reading_of(consistency, replica, max_staleness)
+        await self._route(ListInstances(name), timeout)
+        if self._shards is not None:
+            seconds = self.timeout if timeout is None else seconds_of(timeout)
+            async for items in self._shards.scan(keys, where, seconds, partial(ListInstances, name)):
+                for item in items:
+                    yield item.key
+            return
+        cursor: bytes | None = keys.start
+        while cursor is not None:
+            page: Page = await self._read(ListInstances(name, cursor, keys.end, keys.limit), where, timeout)
+            for item in page.items:
+                yield item.key
+            cursor = page.cursor
+
+    async def delete_instance(
+        self, cls: type[StateMachine], key: Text, *, consistency: str | None = None, timeout: float | None = None
+    ) -> bool:
+        """Remove an instance, and return whether it existed. A later command creates it again in the initial state."""
+        return bool(await self._write(DeleteInstance(class_name_of(cls), text_key(key)), consistency, timeout))
+
+    def machine(self, cls: type[StateMachine]) -> MachineProxy:
+        """Return an object with the commands and queries of `cls`, a StateMachine class that the nodes replicate.
+
+            shop = db.machine(Inventory)
+            is_reserved = await shop.reserve("teapot", 3)
+
+        Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
+        If `cls` is one of the nodes' `machines`, the object stands for its instance with the empty key.
+        """
+        return MachineProxy(cls, partial(self._run, cls, COMMAND_KIND), partial(self._run, cls, QUERY_KIND))
+
+    async def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        """Run a @command of a replicated StateMachine class, and return its result.
+
+            is_reserved = await db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
+
+        If the command raises, the state is unchanged and CommandFailed is raised.
+        """
+        return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
+
+    async def query(
+        self,
+        method: Callable[..., Any],
+        *args: Any,
+        consistency: str | None = None,
+        replica: str = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Run a @query of a replicated StateMachine class, and return its result.
+
+            count = await db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
+
+        The options are those of `get`. Raises CommandFailed if the query raised.
+        """
+        kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
+        return await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs)
+
+    async def _run(
+        self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any
+    ) -> Any:
+        """Run a method on the cluster's `state_machine`, or on the instance without a key if it has `machines`."""
+        found, arguments = marked(method, kind=kind), dict(kwargs)
+        where = _pop_reading(arguments) if kind == QUERY_KIND else None
+        asked = call(method, *args, **arguments)
+        seconds = await self._route(asked, timeout)
+        links, home = self._exchange.links, self._home
+        if not links.has_instances:
+            try:
+                if kind == QUERY_KIND:
+                    return found.result.decode(await home.ask(asked, where, seconds))
+                return found.result.decode(await home.writer.write(asked, seconds).future)
+            except InvalidCommand:
+                if not links.has_instances:  # else the nodes were restarted with classes since the last call
+                    raise
+        run = self._query_instance if kind == QUERY_KIND else self._call_instance
+        return await run((cls or class_of(method)).__name__, _NO_KEY, method, *args, timeout=seconds, **kwargs)
+
+    async def _call_instance(
+        self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
+    ) -> Any:
+        """Run a @command on an instance of the class `name`, and return its result."""
+        found = marked(method, kind=COMMAND_KIND)
+        command = CallInstance(name, key, encode_query(call(method, *args, **kwargs)))
+        what = f"{name}.{found.name} on {key[:60]!r}"
+        return found.result.decode(await self._write(command, None, timeout, name=what))
+
+    async def _query_instance(
+        self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
+    ) -> Any:
+        """Run a @query on an instance of the class `name`, and return its result."""
+        found, where = marked(method, kind=QUERY_KIND), _pop_reading(kwargs)
+        query = QueryInstance(name, key, encode_query(call(method, *args, **kwargs)))
+        return found.result.decode(await self._read(query, where, timeout))
+
+    # --- implemented by Client ---
+
+    async def _route(self, asked: Any, timeout: float | None) -> float:
+        """Fetch the shard map if it isn't known yet, and return the seconds left for the call `asked`."""
+        raise NotImplementedError
+
+    def _write(
+        self, command: Any, consistency: str | None, timeout: float | None, *, name: str = ""
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that executes a command."""
+        raise NotImplementedError
+
+    async def _read(self, query: Any, reading: Reading | None, timeout: float | None) -> Any:
+        """Run a query, and return its result."""
+        raise NotImplementedError
+
+
+def _pop_reading(arguments: dict[str, Any]) -> Reading | None:
+    """Remove the read options from the keyword arguments of a query, and return them as a Reading."""
+    pop = arguments.pop
+    return reading_of(pop("consistency", None), pop("replica", LEADER), pop("max_staleness", None))

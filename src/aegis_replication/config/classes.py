@@ -1,0 +1,58 @@
+"""Importing the StateMachine classes that a setting or a flag names."""
+
+import os
+import sys
+from collections.abc import Iterable
+from importlib import import_module
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+
+from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.instance_classes import Classes, check_classes
+
+
+def import_classes(specs: Iterable[str]) -> Classes:
+    """Return the classes of the setting `node.machines`. Raises ConfigError unless a node can run all of them."""
+    try:
+        return check_classes(map(import_class, dict.fromkeys(specs)), "node.machines")
+    except InvalidArgument as error:
+        raise ConfigError(str(error)) from error
+
+
+def import_class(spec: str) -> type[StateMachine]:
+    """Return the class named "package.module:Class" or "path/to/file.py:Class".
+
+    Raises InvalidArgument if `spec` doesn't name a StateMachine.
+    """
+    where, _, name = spec.rpartition(":")
+    if not where or not name:
+        raise InvalidArgument(f"machine {spec!r}: name a class as package.module:Class or path/to/file.py:Class")
+    try:
+        module = _run_file(spec, Path(where)) if where.endswith(".py") else _import(where)
+    except InvalidArgument:
+        raise
+    except Exception as error:  # whatever the user's module raises while it is imported
+        raise InvalidArgument(f"machine {spec!r}: {where} can't be imported: {error!r}") from error
+    found = getattr(module, name, None)
+    if not isinstance(found, type) or not issubclass(found, StateMachine):
+        raise InvalidArgument(f"machine {spec!r}: {where} has no StateMachine {name!r}")
+    return found
+
+
+def _import(name: str) -> ModuleType:
+    """Import a module, also from the working directory, which the path of a console script lacks."""
+    if (here := os.getcwd()) not in sys.path:
+        sys.path.insert(0, here)
+    return import_module(name)
+
+
+def _run_file(spec: str, path: Path) -> ModuleType:
+    """Execute a Python file as a module."""
+    found = spec_from_file_location(f"<{path.with_suffix('')}>", path)
+    if found is None or found.loader is None or not path.is_file():
+        raise InvalidArgument(f"machine {spec!r}: there is no file {path}")
+    module = sys.modules[found.name] = module_from_spec(found)  # annotations given as text are resolved there
+    found.loader.exec_module(module)
+    return module

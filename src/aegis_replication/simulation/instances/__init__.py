@@ -1,0 +1,1 @@
+"""The simulation of instances: a user's class, spread over shards by key."""

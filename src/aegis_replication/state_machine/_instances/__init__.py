@@ -1,0 +1,1 @@
+"""Instances of users' classes inside the key-value machine: their messages, tables and snapshots."""

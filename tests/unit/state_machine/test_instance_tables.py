@@ -1,0 +1,204 @@
+"""Instances in one machine: residency, snapshots, splits and versions of a class."""
+
+import dataclasses
+from random import Random
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication.errors import IncompatibleVersion, InvalidCommand
+from aegis_replication.shard.map import token_of
+from aegis_replication.simulation.instances.scenario import Wallet
+from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
+from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._user import member_programs
+from aegis_replication.state_machine._user.instance_classes import ClassRunner
+from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine.commands import encode_command
+from tests.support.instance_lab import Account, Lab, Notes, message
+
+KEYS = [bytes([byte]) for byte in range(0, 256, 32)]
+
+
+def work(lab, seed=0, keys=KEYS, count=150):
+    """Run random commands and queries, and return their results."""
+    random, results = Random(seed), []
+    for step in range(count):
+        key = random.choice(keys)
+        if random.random() < 0.05:
+            results.append(lab.apply(DeleteInstance("Wallet", key)))
+        results.append(lab.call(key, Wallet.add, random.choice("abcd"), random.randint(-1, 3), now_ms=step))
+        results.append(lab.query(random.choice(keys), Wallet.contents))
+    return results
+
+
+def worked(**options):
+    work(lab := Lab(Wallet, **options))
+    return lab
+
+
+def test_residency_affects_neither_results_nor_digests():
+    rows, residents, mixed = (
+        Lab(Wallet, residency=Residency()),
+        Lab(Wallet, residency=Residency(small_bytes=0)),
+        Lab(Wallet),
+    )
+
+    assert work(rows) == work(residents) == work(mixed)
+    assert rows.machine.digest() == residents.machine.digest() == mixed.machine.digest()
+    table = mixed.instances.tables["Wallet"]
+    assert 0 < len(table.oversized) < len(table.rows) - len(table.active)
+
+
+def test_a_snapshot_shows_the_moment_of_its_start_and_restores_an_equal_replica():
+    lab = worked()
+
+    pieces = lab.machine.freeze()
+    results = work(lab, seed=1)
+    restored = Lab(Wallet, pieces=pieces)
+
+    assert restored.machine.digest() != lab.machine.digest()
+    assert work(restored, seed=1) == results
+    assert restored.freeze() == lab.freeze()
+
+
+def test_a_command_on_a_large_instance_does_not_encode_it():
+    lab = Lab(Notes, residency=Residency())
+    lab.call(b"k", Notes.write, "long", "x" * 2000)
+
+    with patch.multiple(ClassRunner, encode_row=None, decode_row=None, encode_parts=None):
+        assert lab.call(b"k", Notes.write, "short", "y") == 2
+
+
+def test_the_clock_of_an_instance_never_falls():
+    lab = Lab(Wallet)
+
+    assert [lab.call(b"k", Wallet.add, "a", 1, now_ms=ms) for ms in (9, 5)] == [(1, 1, 9), (2, 2, 9)]
+
+
+def test_a_state_without_instances_has_the_earlier_format():
+    lab = Lab(Account)
+    lab.call(b"k", Account.deposit)
+
+    lab.apply(DeleteInstance("Account", b"k"))
+    lab.call(b"failed", Account.deposit, -1)
+
+    assert lab.freeze() == Lab().freeze()
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+def test_a_split_moves_instances_with_their_keys(strategy):
+    whole, low = worked(), worked()
+
+    low.apply(Split(strategy, b"\x80"))
+    high = Lab(Wallet, pieces=low.state.split_off.first_snapshot())
+
+    for key in KEYS:
+        owner, other = (high, low) if token_of(strategy, key) >= b"\x80" else (low, high)
+        assert owner.query(key, Wallet.contents) == whole.query(key, Wallet.contents) != []
+        assert other.query(key, Wallet.contents) == []
+
+
+def test_commands_that_were_replayed_and_split_without_the_class_run_at_the_next_restore():
+    live = worked()
+    offline = Lab(pieces=live.freeze())
+    assert offline.freeze() == live.freeze()
+    offline.instances.defers_commands = True
+
+    for lab in (live, offline):
+        work(lab, seed=1, keys=[*KEYS, b"new"])
+        lab.apply(Split("range", b"\x80"))
+
+    assert offline.instances.counts() == live.instances.counts()
+    assert Lab(Wallet, pieces=offline.freeze()).machine.digest() == live.machine.digest()
+    heirs = [Lab(Wallet, pieces=lab.state.split_off.first_snapshot()) for lab in (live, offline)]
+    assert heirs[0].machine.digest() == heirs[1].machine.digest()
+
+
+def version(number):
+    """Return version 1, 2 or 3 of a class. 2 adds a field, an attribute and a command; 3 changes a type."""
+    fields = [("count", int)] if number < 3 else [("count", str)]
+    line = dataclasses.make_dataclass("Line", fields + [("note", str, "")] * (number > 1))
+
+    class Cart(aegis.StateMachine):
+        lines: list[line] = []  # noqa: RUF012
+
+        @aegis.command
+        def add(self, count: int = number) -> int:
+            self.lines.append(line(count))
+            return len(self.lines)
+
+        if number > 1:
+            owner: str = ""
+
+            @aegis.command
+            def clear(self) -> None:
+                self.lines = []
+
+    return Cart
+
+
+def test_rows_that_two_versions_of_a_class_wrote_compare_equal_after_the_update():
+    old, new = version(1), version(2)
+    early, late = Lab(new, residency=Residency()), Lab(old, residency=Residency())
+    for lab in (early, late):
+        lab.call(b"k", old.add, 5)
+    assert member_programs.state_format(early.machine) != member_programs.state_format(late.machine)
+
+    updated = Lab(new, pieces=late.freeze())
+
+    assert updated.freeze() != early.freeze()
+    assert updated.machine.digest() == early.machine.digest()
+    assert updated.call(b"k", new.add, 5) == 2
+
+
+def test_data_that_a_node_cannot_read_stops_it_instead_of_changing_results():
+    lab = Lab(cart := version(2), residency=Residency())
+    lab.call(b"k", cart.add, 5)
+
+    with pytest.raises(IncompatibleVersion, match="instances of Cart, and this node has no class Cart"):
+        Lab(Account, pieces=lab.freeze())
+    with pytest.raises(IncompatibleVersion, match="holds owner"):
+        Lab(version(1), pieces=lab.freeze())
+    with pytest.raises(IncompatibleVersion, match="holds a `lines` that this class can't read"):
+        Lab(version(3), pieces=lab.freeze()).call(b"k", cart.clear)
+    with pytest.raises(IncompatibleVersion, match="this Cart doesn't know"):
+        Lab(version(1)).call(b"k", cart.clear)
+
+
+def logged(own, other, command):
+    """Return `command` as a leader with the class `own` logs it while a member has the class `other`."""
+    programs = MemberPrograms(Lab(own).machine)
+    programs.note_program("n2", describe_commands(Lab(other).machine))
+    return programs.complete_for_instance(encode_command(b"", 0, 0, command), command, "n1")
+
+
+def test_a_leader_logs_its_own_defaults_and_only_calls_that_all_members_can_read():
+    old, new = version(1), version(2)
+
+    completed = logged(new, old, message(CallInstance, b"k", new.add))
+
+    assert completed == encode_command(b"", 0, 0, message(CallInstance, b"k", new.add, 2))
+    for own, other, node in ((new, old, "n2"), (old, new, "n1")):
+        with pytest.raises(InvalidCommand, match=f"{node}.* runs a program whose Cart has no command clear"):
+            logged(own, other, message(CallInstance, b"k", new.clear))
+
+
+DEEP = b"\x92\xa3add" + b"\x91" * 100_000 + b"\1"
+
+
+@pytest.mark.parametrize("call", [b"", b"\xc0", b"\x92\xa3add\xa1x", b"\x91\xa3add\1", pytest.param(DEEP, id="deep")])
+def test_a_malformed_call_is_not_logged(call):
+    with pytest.raises(InvalidCommand):
+        logged(version(1), version(1), CallInstance("Cart", b"k", call))
+
+
+def test_the_most_classes_are_all_named_in_a_handshake():
+    classes = [type(f"Account{number:011}", (Account,), {}) for number in range(64)]
+
+    description = describe_commands(Lab(*classes).machine)
+
+    assert len(description) <= 3_000
+    assert [*member_programs.Program(description).classes] == [cls.__name__ for cls in classes]
