@@ -44,6 +44,12 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "instances": Scenario(
         "instances of a class, spread over shards", InstanceRun, shards_min=1, shards_default=3, accepts_machine=True
     ),
+    "disk-store-instances": Scenario(
+        "instances on the disk store",
+        partial(DiskStoreRun, lambda seed, options, _: InstanceRun(seed, options)),
+        shards_min=1,
+        shards_default=3,
+    ),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 

@@ -5,7 +5,7 @@ reference by its rows gives exactly the snapshot of a machine with a MemoryStore
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -13,6 +13,7 @@ import msgspec
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.state_machine._tracking.tables import Tables
 from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.store import OrderedStore
 
 LEASE_FIELD: Final = 4
 EXPIRY_FIELD: Final = 5
@@ -101,7 +102,20 @@ class PersistentStore(ABC):
     def tracked_tables(self) -> Tables:
         """Return an empty history, and indexes by lease and by expiry that the store itself keeps up to date."""
 
+    @abstractmethod
+    def open_sibling(self) -> OrderedStore:
+        """Return a further empty store, which takes part in the checkpoints and the maintenance of this one."""
+
+    @abstractmethod
+    def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
+        """Release all siblings except `kept`. Each checkpoint must freeze all siblings that remain."""
+
     # --- for the replica ---
+
+    @property
+    @abstractmethod
+    def total_bytes(self) -> int:
+        """The sum of `size_bytes` over this store and its siblings."""
 
     @abstractmethod
     def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:

@@ -1,4 +1,4 @@
-"""Instances in one machine: residency, snapshots, splits and versions of a class."""
+"""Instances in one machine: residency, snapshots, splits, the disk store and versions of a class."""
 
 import dataclasses
 from random import Random
@@ -11,12 +11,15 @@ from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
 from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.instances.scenario import Wallet
+from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._instances.table import Residency
 from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.instance_classes import ClassRunner
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
 from aegis_replication.state_machine.commands import encode_command
+from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._state.table_space import TableSpace
 from tests.support.instance_lab import Account, Lab, Notes, message
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 32)]
@@ -115,6 +118,31 @@ def test_commands_that_were_replayed_and_split_without_the_class_run_at_the_next
     assert Lab(Wallet, pieces=offline.freeze()).machine.digest() == live.machine.digest()
     heirs = [Lab(Wallet, pieces=lab.state.split_off.first_snapshot()) for lab in (live, offline)]
     assert heirs[0].machine.digest() == heirs[1].machine.digest()
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+@pytest.mark.parametrize("absorbs", [False, True])
+def test_rows_on_disk_return_to_the_checkpoint_after_a_split_and_a_crash(strategy, absorbs):
+    engine, kept = SimulatedEngine(), [key for key in KEYS if token_of(strategy, key) < b"\x80"]
+    store = DiskStore(space := TableSpace(engine, Random(0)), 2, batch_bytes=3000)
+    memory, disk = worked(), worked(store=store)
+    for lab in (memory, disk):
+        lab.apply(Split(strategy, b"\x80"))
+    while absorbs and store.absorb_layers():
+        pass
+    assert store.needs_checkpoint == absorbs
+    assert work(disk, 1, kept, 20) == work(memory, 1, kept, 20)
+
+    checkpoint = list(store.checkpoint(disk.machine.freeze))
+    space.on_checkpoint_durable(2)
+    space.collect_garbage()
+    work(disk, 2, kept, 50)
+    engine.flush()
+    engine.reopen()
+    restarted = Lab(Wallet, store=DiskStore(TableSpace(engine, Random(1)), 2), pieces=checkpoint)
+
+    assert isinstance(restarted.instances.tables["Wallet"].rows, DiskStore)
+    assert checkpoint != restarted.freeze() == memory.freeze()
 
 
 def version(number):

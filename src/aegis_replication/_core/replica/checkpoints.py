@@ -77,7 +77,7 @@ class Checkpoints(Snapshots):
             return self._is_export_wanted
         config, store = self._raft.config, self._store
         is_worthwhile = self.applied_bytes >= config.snapshot_log_bytes // _CHECKPOINTS_PER_SNAPSHOT or (
-            self.applied_commands >= config.snapshot_threshold and self.applied_bytes >= 2 * store.size_bytes
+            self.applied_commands >= config.snapshot_threshold and self.applied_bytes >= 2 * store.total_bytes
         )
         least_bytes = min(self.size_bytes, config.snapshot_log_bytes)  # sessions and history can make it large
         return store.needs_checkpoint or (is_worthwhile and self.applied_bytes >= least_bytes)

@@ -225,7 +225,7 @@ class Replica:
         log, newest = self.raft.log, self.snapshots.newest
         log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
         if self.store is not None:
-            return self.snapshot_flow.received_bytes or self.store.size_bytes + log_bytes
+            return self.snapshot_flow.received_bytes or self.store.total_bytes + log_bytes
         return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
 
     @property

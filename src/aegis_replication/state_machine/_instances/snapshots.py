@@ -9,6 +9,7 @@ import msgspec
 from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._instances.classes import Instance, InstanceClass, Parts
 from aegis_replication.state_machine._instances.table import Deferred, InstanceTable
+from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.store import OrderedStore, Row
 
@@ -46,7 +47,9 @@ _ROWS: Final[msgspec.msgpack.Decoder[list[Row]]] = msgspec.msgpack.Decoder(list[
 def freeze_table(name: str, table: InstanceTable) -> Iterator[bytes]:
     """Return the pieces of a table as of this call."""
     rows = table.rows
-    pieces = map(_encode, rows.snapshot(_PIECE_BYTES))
+    pieces = (
+        rows.freeze(_PIECE_BYTES) if isinstance(rows, PersistentStore) else map(_encode, rows.snapshot(_PIECE_BYTES))
+    )
     return chain(_freeze_before_rows(name, table, len(rows)), pieces)
 
 
@@ -94,7 +97,7 @@ def restore_table(table: InstanceTable, head: TableHead, stream: Iterator[bytes]
             key, clock_ms = _RESIDENT.decode(next(stream, b""))
             residents[key] = Instance(clock_ms, (yield from _restore_values(table, head, stream)))
     if head.rows > 0:
-        yield from table.rows.restore(_decode_rows(stream, head.rows))
+        yield from _restore_rows(table.rows, head.rows, stream)
     if len(table.rows) != head.rows:
         raise ProtocolError(f"a snapshot of {head.rows} instances of {head.class_name} has {len(table.rows)}")
     if table.cls is not None:
@@ -112,6 +115,14 @@ def _restore_values(
         parts[part[0]].append(part[1])
         yield
     return parts if table.cls is None else (yield from table.cls.decode_parts(parts))
+
+
+def _restore_rows(store: OrderedStore, count: int, stream: Iterator[bytes]) -> Iterator[None]:
+    """Fill `store` from the next pieces, which hold `count` rows or a reference to them."""
+    first = next(stream, b"")
+    if isinstance(store, PersistentStore) and (reference := reference_in(first)):
+        return store.attach(reference)
+    return store.restore(_decode_rows(chain([first], stream), count))
 
 
 def _decode_rows(stream: Iterator[bytes], count: int) -> Iterator[list[Row]]:
@@ -152,6 +163,9 @@ def split_table(name: str, table: InstanceTable, cut: Cut) -> Steps:
 
 def _split_rows(store: OrderedStore, cut: Cut) -> Steps:
     """Remove the rows that `cut` moves, and return them as pieces."""
+    if isinstance(store, PersistentStore):
+        reference = yield from store.split_off(cut.at, _PIECE_BYTES, is_hashed=cut.is_hashed)
+        return [reference.encode()] if reference.keys else []
     pieces = []
     for rows in store.snapshot(_PIECE_BYTES, b"" if cut.is_hashed else cut.at):
         if moved := [row for row in rows if cut.moves(row[0])]:

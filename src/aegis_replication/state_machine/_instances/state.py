@@ -17,10 +17,12 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
 )
 from aegis_replication.state_machine._instances.table import InstanceTable, Residency
+from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import INVALID, SESSION_EXPIRED, STEP_KEYS, Failure, Steps
 from aegis_replication.state_machine.commands import Page
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.store import OrderedStore
 
 FORMAT_WITH_INSTANCES: Final = 9
 """The format in the head of the tables, which precede the head of the keys. A state without instances has neither."""
@@ -34,6 +36,7 @@ Tables: TypeAlias = dict[str, InstanceTable]
 class Owner(Protocol):
     """The part of a KeyValueMachine that its instances use."""
 
+    store: OrderedStore
     now_ms: int
 
 
@@ -74,7 +77,7 @@ class Instances:
             raise IncompatibleVersion(f"the log holds a command for {name}, and {explain_missing('this node', name)}")
         table = self.tables.get(name)
         if table is None:
-            table = self.tables[name] = InstanceTable(MemoryStore(), self.classes.get(name), self.residency)
+            table = self.tables[name] = InstanceTable(self._open_store(), self.classes.get(name), self.residency)
         if self.defers_commands:
             table.deferred.append((self._owner.now_ms, command))
             return _RESULT_LOST
@@ -83,9 +86,16 @@ class Instances:
             self.adopt(self.tables)
         return result if table.work < STEP_KEYS else _after_pause(table, result)
 
+    def _open_store(self) -> OrderedStore:
+        """Return an empty store of the same kind as that of the keys."""
+        store = self._owner.store
+        return store.open_sibling() if isinstance(store, PersistentStore) else MemoryStore()
+
     def adopt(self, tables: Tables) -> None:
-        """Replace all tables with those of `tables` that aren't empty."""
+        """Replace all tables with those of `tables` that aren't empty, and release the stores of all others."""
         self.tables = {name: table for name, table in tables.items() if not table.is_empty}
+        if isinstance(self._owner.store, PersistentStore):
+            self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
 
     # --- queries ---
 
@@ -134,7 +144,7 @@ class Instances:
             return tables, first
         for _ in range(_HEAD.decode(first)[2]):
             head = snapshots.decode_head(next(stream, b""))
-            table = InstanceTable(MemoryStore(), self._class_for(head), self.residency, head.attribute_names)
+            table = InstanceTable(self._open_store(), self._class_for(head), self.residency, head.attribute_names)
             yield from snapshots.restore_table(table, head, stream)
             tables[head.class_name] = table
         return tables, next(stream, b"")

@@ -27,7 +27,7 @@ from aegis_replication.state_machine._persistent import (
 )
 from aegis_replication.state_machine._tracking.tables import Tables
 from aegis_replication.state_machine.base import STEP_KEYS, Steps, finish
-from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, OrderedStore, Row, Stored
 from aegis_replication.storage._state import indexes, tables
 from aegis_replication.storage._state.engine import Write
 from aegis_replication.storage._state.table_space import TableSpace
@@ -46,6 +46,7 @@ class DiskStore(PersistentStore):
     def __init__(self, space: TableSpace, group: GroupId, batch_bytes: int = BATCH_BYTES) -> None:
         self._space, self._engine, self._group, self._batch_bytes = space, space.engine, group, batch_bytes
         self._references: list[Reference] | None = None  # collected during `checkpoint`
+        self._siblings: list[DiskStore] = []
         self._discarded_for: CorruptRecord | None = None
         self._is_waiting = False  # whether a step can't continue before the engine takes a write
         self._indexes = {field: indexes.DiskIndex(field, self._find, self._index_entries) for field in indexes.FIELDS}
@@ -65,6 +66,26 @@ class DiskStore(PersistentStore):
         self._gap_start = self._gap_end = b""
         for index in self._indexes.values():
             index.reset()
+
+    # --- siblings ---
+
+    def open_sibling(self) -> "DiskStore":
+        """Return a further empty store, which takes part in the checkpoints and the maintenance of this one."""
+        self._siblings.append(DiskStore(self._space, self._group, self._batch_bytes))
+        return self._siblings[-1]
+
+    def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
+        """Release all siblings except `kept`. Their tables are deleted after the next checkpoint."""
+        self._siblings = [store for store in self._siblings if store in kept]
+
+    def with_siblings(self) -> list["DiskStore"]:
+        """Return this store and its siblings."""
+        return [self, *self._siblings]
+
+    @property
+    def total_bytes(self) -> int:
+        """The sum of `size_bytes` over this store and its siblings."""
+        return sum(store.size_bytes for store in self.with_siblings())
 
     # --- reading ---
 
@@ -223,7 +244,9 @@ class DiskStore(PersistentStore):
     def is_stalled(self) -> bool:
         """Whether applying must pause. On a full disk it continues in the buffer, since the log stops growing."""
         is_buffer_full = self._buffer_bytes >= self._batch_bytes and not self._engine.full
-        return self._space.is_refusing and (self._is_waiting or is_buffer_full)
+        return self._space.is_refusing and (
+            self._is_waiting or is_buffer_full or any(store.is_stalled for store in self._siblings)
+        )
 
     # --- snapshots and checkpoints ---
 
@@ -248,14 +271,18 @@ class DiskStore(PersistentStore):
 
     def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:
         """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now."""
-        if not self.write_buffer() or (self._table and not self._space.write(self._table, ())):
-            return None
-        self._references, self.needs_checkpoint = [], False
+        stores, references = self.with_siblings(), list[Reference]()
+        for store in stores:
+            if not store.write_buffer() or (store._table and not self._space.write(store._table, ())):
+                return None
+        for store in stores:
+            store._references, store.needs_checkpoint = references, False
         try:
             pieces = freeze()
-            self._space.on_checkpoint_begun(self._group, self._references)
+            self._space.on_checkpoint_begun(self._group, references)
         finally:
-            self._references = None
+            for store in stores:
+                store._references = None
         return pieces
 
     def freeze(self, piece_bytes: int) -> Iterator[bytes]:
@@ -326,6 +353,10 @@ class DiskStore(PersistentStore):
 
         The copy changes no item, so it needs no undo record.
         """
+        for sibling in self._siblings:
+            if sibling.absorb_layers():
+                self.needs_checkpoint |= sibling.needs_checkpoint
+                return True
         if not self._layers.tables or self._is_splitting or not self.write_buffer():
             return False
         rows = self._batch_of(self._scan(self._absorbed_to))
@@ -345,7 +376,8 @@ class DiskStore(PersistentStore):
     def discard(self) -> None:
         """Forget all rows."""
         self._discarded_for = self._engine.damage
-        self._install(0, Layers(), 0, 0)
+        for store in self.with_siblings():
+            store._install(0, Layers(), 0, 0)
 
 
 def _writes(table: int, layers: Layers, rows: Collection[Encoded], replaced: Iterable[Encoded] = ()) -> list[Write]:

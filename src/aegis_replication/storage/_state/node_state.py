@@ -85,7 +85,8 @@ class DiskState:
             return False
         space.collect_garbage()
         for store in stores:
-            store.write_buffer()
+            for each in store.with_siblings():
+                each.write_buffer()
         with suppress(CorruptRecord):  # `engine.damage` reports it
             return any(store.absorb_layers() for store in stores)
         return False
