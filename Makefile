@@ -41,7 +41,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-grpc test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -88,6 +88,13 @@ test-grpc: install ## the tests with real processes, with nodes and clients that
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \
 		-W ignore::pytest.PytestAssertRewriteWarning
 
+test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
+	$(BIN)/pytest tests/interop/test_etcdctl.py
+
+test-interop: install ## the etcd gateway against etcd, and with etcdctl, Node, Patroni and kube-apiserver
+	bash tests/interop/install.sh $(BIN)/python
+	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/interop,$(TESTS))
+
 test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproject.toml admits
 	$(BIN)/python -m venv --clear $(LOWEST_VENV)
 	$(LOCK_VENV)/bin/uv pip install --quiet --python $(LOWEST_VENV)/bin/python --resolution lowest-direct \
@@ -111,6 +118,10 @@ cost: install ## function calls, turns and packets of a write and a read
 
 bench: install ## three durable nodes on this disk under load
 	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
+
+bench-gateway: install ## the etcd gateway's calls a second beside etcd's; needs h2load
+	bash tests/interop/install.sh $(BIN)/python etcd
+	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_gateway.py
 
 bench-peers: $(BENCH_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
 
@@ -142,6 +153,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
+	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -o requirements/postgres.txt
 
 $(LOCK_VENV)/bin/uv: | $(BIN)/python

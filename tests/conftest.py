@@ -34,6 +34,9 @@ gc.set_threshold(50_000, 10, 10)
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
 FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/simulation/stories/")
 
+# These tests need other programs, and run only when their path is named.
+collect_ignore = ["interop"]
+
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
 

@@ -81,7 +81,6 @@ _HOMES = {
     "NotLeader": "errors",
     "Overloaded": "errors",
     "Conflict": "errors",
-    "Compacted": "errors",
     "NotEverywhere": "errors",
     "NodeBehind": "errors",
     "WrongObjectType": "errors",

@@ -19,6 +19,7 @@ from aegis_replication._tools.demo.playground import Playground
 from aegis_replication._tools.demo.shard_check import NodeChanges, ShardMetrics
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
+from aegis_replication.cli.gateway import demo_gateway, require_etcd_extra
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_json, print_record, print_rows, say
@@ -39,6 +40,7 @@ app = App(
         "aegis demo --check --tls",
         "aegis demo --check --transport grpc",
         "aegis demo --port 9000",
+        "aegis demo --etcd          # then: etcdctl put hello world",
         "aegis demo --shards 16",
         "aegis demo --shards 1 --strategy range --check",
         "aegis demo --shards 16 --add 1 --check",
@@ -63,6 +65,7 @@ def demo(
     transport: Literal["tcp", "grpc"] = "tcp",
     store: Literal["auto", "memory", "disk"] = "auto",
     tls: Annotated[bool, Parameter(negative=())] = False,
+    etcd: Annotated[bool, Parameter(negative=())] = False,
     port: int | None = None,
     data: Path | None = None,
     loop: Literal["auto", "uvloop", "asyncio"] = "auto",
@@ -94,6 +97,8 @@ def demo(
         Where the local nodes keep their keys and values. auto: as their directories do, memory for new ones.
     tls
         Require TLS, with generated certificates.
+    etcd
+        Also serve the etcd v3 API: at port 2379, or at a free port if 2379 is taken or --port is given.
     port
         The first node's client port. Default: 7480, or the next free block. Each node takes three consecutive ports,
         ten above those of the previous node.
@@ -112,6 +117,10 @@ def demo(
                 f"--shards {shards}: by range a cluster begins with one shard and splits: give --shards 1"
             )
         shards = 1
+    if etcd:
+        if check or shards is not None:
+            raise ConfigError("--etcd serves a running cluster without shards: leave out --check and --shards")
+        require_etcd_extra()
     changes = NodeChanges(add, lose)
     if changes != NodeChanges() and (shards is None or not check):
         raise ConfigError("--add and --lose apply to the check of a sharded cluster: give --shards 16 --check too")
@@ -140,7 +149,7 @@ def demo(
         playground = Playground(
             cluster, say, lambda leader, term, seconds: _print_ready(cluster, format.output, leader, term, seconds)
         )
-        run(playground.run(), "auto")
+        run(playground.run(demo_gateway(cluster, try_default_port=port is None) if etcd else None), "auto")
         say("stopped" + ("" if data is None else f"; the nodes' directories are kept in {directory}"))
     return exit_codes.OK
 

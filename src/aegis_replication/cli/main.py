@@ -52,6 +52,7 @@ _COMMANDS = {
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
     "backup": ("backup:backup_app", "Write the state of a running cluster to a file."),
     "restore": ("backup:restore_app", "Bootstrap a new cluster from a backup."),
+    "gateway": ("gateway:app", "Serve the etcd v3 API for clients in other languages."),
     "status": ("status:app", "Show roles, replication lag, disk latency and health."),
     "bench": ("bench:app", "Measure durable writes and linearizable reads."),
     "verify": ("verify:app", "Check node processes under injected faults, or a recorded history."),

@@ -260,6 +260,8 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
         """Return what the handshake has shown, or a fact of the socket."""
         if name in ("certified", "is_encrypted", "subject_error"):
             return getattr(self, name)
+        if name == "peercert" and self.is_encrypted:
+            return self._tls.getpeercert()
         return self._socket.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:

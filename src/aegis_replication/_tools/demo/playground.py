@@ -4,6 +4,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from aegis_replication._base.ids import NodeId
@@ -39,8 +40,8 @@ class Playground:
         self._lost = 0
         self._stall_seconds = 0.0
 
-    async def run(self) -> None:
-        """Run the cluster until SIGINT or SIGTERM."""
+    async def run(self, service: AbstractAsyncContextManager[None] | None = None) -> None:
+        """Run the cluster until SIGINT or SIGTERM. `service` is entered once the cluster is ready."""
         self._loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             self._loop.add_signal_handler(number, self._stopping.set)
@@ -58,7 +59,8 @@ class Playground:
             self._watch.start()
             probe = asyncio.create_task(self._probe())
             deaths = asyncio.create_task(self._report_exits())
-            await self._stopping.wait()
+            async with service or nullcontext():
+                await self._stopping.wait()
             for task in (probe, deaths):
                 task.cancel()
             await asyncio.gather(probe, deaths, return_exceptions=True)

@@ -1,0 +1,1 @@
+"""A stateless gateway that serves the etcd v3 API, over gRPC and JSON, from a cluster without shards."""

@@ -1,0 +1,110 @@
+"""The table of etcd's methods, and their dispatch under the caller's identity."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from grpc import StatusCode
+
+from aegis_replication._gateway import kv, leases, members, statuses, watches
+from aegis_replication._gateway.backend import Backend, Backends
+from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.statuses import EtcdError, Status, status_of
+from aegis_replication._gateway.streams import Stream
+from aegis_replication.errors import AegisError
+
+# The first row whose word occurs in an unknown gRPC method or JSON path applies.
+_ALTERNATIVES: Final = {
+    "auth": "use `aegis auth`",
+    "member": "use `aegis node`",
+    "election": "use `aegis elect`, or the election of your client library",
+    "lock": "use `aegis lock`, or the lock of your client library",
+    "snapshot": "use `aegis backup`",
+    "leader": "use `aegis cluster transfer-leader`",
+    "defragment": "nodes reclaim space automatically; see `aegis status`",
+    "hash": "replicas compare their states automatically; see `aegis status`",
+    "": "see `aegis --help`",
+}
+
+
+class Method(NamedTuple):
+    """A method of the API. `serve` takes a request, or a Stream if the method `is_stream`."""
+
+    name: str  # in gRPC, without the package
+    path: str  # in JSON, without the version
+    request: Any
+    serve: Callable[[Backend, Any], Awaitable[Any]]
+    is_stream: bool = False
+
+
+class Api:
+    """Serves the methods for both protocols. `urls` are those of all gateways."""
+
+    def __init__(self, backends: Backends, urls: Sequence[str]) -> None:
+        self._backends, self._urls = backends, urls
+        self.methods = (
+            Method("KV/Range", "kv/range", pb.RangeRequest, kv.get_range),
+            Method("KV/Put", "kv/put", pb.PutRequest, kv.put),
+            Method("KV/DeleteRange", "kv/deleterange", pb.DeleteRangeRequest, kv.delete_range),
+            Method("KV/Txn", "kv/txn", pb.TxnRequest, kv.transact),
+            Method("KV/Compact", "kv/compaction", pb.CompactionRequest, kv.compact),
+            Method("Watch/Watch", "watch", pb.WatchRequest, watches.watch, True),
+            Method("Lease/LeaseGrant", "lease/grant", pb.LeaseGrantRequest, leases.grant),
+            Method("Lease/LeaseRevoke", "lease/revoke", pb.LeaseRevokeRequest, leases.revoke),
+            Method("Lease/LeaseKeepAlive", "lease/keepalive", pb.LeaseKeepAliveRequest, leases.keep_alive, True),
+            Method("Lease/LeaseTimeToLive", "lease/timetolive", pb.LeaseTimeToLiveRequest, leases.time_to_live),
+            Method("Lease/LeaseLeases", "lease/leases", pb.LeaseLeasesRequest, leases.list_leases),
+            Method(
+                "Cluster/MemberList", "cluster/member/list", pb.MemberListRequest, partial(members.list_members, urls)
+            ),
+            Method("Maintenance/Status", "maintenance/status", pb.StatusRequest, partial(members.report_status, urls)),
+            Method("Maintenance/Alarm", "maintenance/alarm", pb.AlarmRequest, members.list_alarms),
+            Method("Auth/Authenticate", "auth/authenticate", pb.AuthenticateRequest, _authenticate),
+        )
+
+    async def call(self, method: Method, token: str, request: Proto) -> Proto:
+        """Serve a unary call with the rights of `token`. Raises AegisError."""
+        is_login = method.serve is _authenticate
+        try:
+            async with self._backends.use(request.password if is_login else token) as backend:
+                return await method.serve(backend, request)
+        except AegisError as error:
+            status = status_of(error)
+            if is_login and status in (statuses.INVALID_TOKEN, statuses.NO_USER):
+                raise EtcdError(statuses.WRONG_PASSWORD if await self.has_users() else statuses.AUTH_DISABLED) from None
+            if method.request is pb.MemberListRequest and status == statuses.NO_USER:
+                return members.describe_members(self._urls)  # clients discover the members before they log in
+            raise
+
+    async def stream(self, method: Method, token: str, stream: Stream) -> None:
+        """Serve a streaming call with the rights of `token`. Raises the first error of the call's tasks."""
+        async with self._backends.use(token) as backend:
+            try:
+                await method.serve(backend, stream)
+            except ExceptionGroup as group:
+                raise group.exceptions[0] from None
+
+    async def has_users(self) -> bool:
+        """Read as an anonymous caller, and return whether the cluster demands a user. Raises any other error."""
+        try:
+            async with self._backends.use("") as backend:
+                await backend.header()
+        except EtcdError as error:
+            if error.status != statuses.NO_USER:
+                raise
+            return True
+        return False
+
+
+def unimplemented(path: str) -> Status:
+    """Return the status of an unknown method. Its text names the command to use instead."""
+    advice = next(text for word, text in _ALTERNATIVES.items() if word in path.lower())
+    return Status(StatusCode.UNIMPLEMENTED, f"aegis: the etcd gateway doesn't serve {path[:100]!a}: {advice}")
+
+
+async def _authenticate(backend: Backend, request: Proto) -> Proto:
+    """Serve Authenticate. The password is the user's token, and is returned as the token, which all gateways accept."""
+    user = await backend.user()
+    if not user or user != request.name:
+        raise EtcdError(statuses.WRONG_PASSWORD if user else statuses.AUTH_DISABLED)
+    return backend.stamp(pb.AuthenticateResponse(token=request.password), await backend.header())

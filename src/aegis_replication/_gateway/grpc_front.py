@@ -1,0 +1,134 @@
+"""The gRPC side of the port. Its connections are relayed to grpc.aio through a Unix socket."""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from aegis_replication._gateway.api import Api, Method, unimplemented
+from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX
+from aegis_replication._gateway.schema import PACKAGE, Proto
+from aegis_replication._gateway.security import token_of
+from aegis_replication._gateway.statuses import EtcdError, Status, invalid, status_of
+from aegis_replication._gateway.streams import Stream
+from aegis_replication.errors import AegisError
+from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_target, socket_address
+from aegis_replication.transport.grpc.runtime import start_grpc
+from aegis_replication.transport.grpc.stream import ENDED
+
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_concurrent_streams", 1024),
+    ("grpc.compression_enabled_algorithms_bitset", 1),  # none: a small message must not become a large one
+    ("grpc.server_handshake_timeout_ms", 10_000),
+    ("grpc.enable_channelz", 0),
+    # By default gRPC disconnects callers that ping as often as etcd's clients do.
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.http2.min_ping_interval_without_data_ms", 0),
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+
+
+class GrpcFront(grpc.GenericRpcHandler):
+    """Serves the API on the connections that it adopts."""
+
+    def __init__(self, api: Api, certificate_tokens: Mapping[str, str]) -> None:
+        self._api, self._certificate_tokens = api, certificate_tokens
+        self._connections: dict[str, Relay] = {}  # by the address under which gRPC knows the caller
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._handlers: dict[str, Any] = {f"/{PACKAGE}.{method.name}": self._handler(method) for method in api.methods}
+        start_grpc()
+        self._target = new_target()
+        self._server = grpc.aio.server(handlers=[self], options=_OPTIONS)
+        self._server.add_insecure_port(self._target)
+
+    async def start(self) -> None:
+        """Get ready to adopt connections."""
+        await self._server.start()
+
+    async def stop(self) -> None:
+        """End all calls. The port has closed their connections."""
+        await asyncio.gather(*self._tasks)
+        await self._server.stop(1.0)
+
+    def adopt(self) -> asyncio.Protocol:
+        """Return the protocol for a connection that speaks HTTP/2."""
+        connection = Relay()
+        task = asyncio.create_task(self._relay(connection))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return connection
+
+    async def _relay(self, connection: Relay) -> None:
+        """Connect a caller with grpc.aio until the caller's connection ends."""
+        peer = new_target()
+        self._connections[peer] = connection
+        try:
+            with suppress(OSError):  # no descriptor is left: the caller dials again
+                with ExitStack() as unless_connected:
+                    near = unless_connected.enter_context(bound_socket(peer))
+                    near.connect(socket_address(self._target))
+                    unless_connected.pop_all()
+                await connection.join(near)
+                await connection.ended.wait()
+        finally:
+            connection.abort()
+            del self._connections[peer]
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """Return the handler of a call."""
+        path = handler_call_details.method
+        return self._handlers.get(path) or grpc.stream_stream_rpc_method_handler(partial(_refuse, path))
+
+    def _handler(self, method: Method) -> Any:
+        """Return the gRPC handler of a method."""
+        if method.is_stream:
+            return grpc.stream_stream_rpc_method_handler(partial(self._stream, method))
+        return grpc.unary_unary_rpc_method_handler(partial(self._call, method))
+
+    async def _call(self, method: Method, message: bytes, context: Any) -> Any:
+        """Serve a unary call."""
+        try:
+            return (await self._api.call(method, self._token(context), _parse(method, message))).SerializeToString()
+        except AegisError as error:
+            await context.abort(*status_of(error))
+
+    async def _stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
+        """Serve a streaming call."""
+        stream = Stream(
+            (_parse(method, message) async for message in messages),
+            lambda response: context.write(response.SerializeToString()),
+            dict(context.invocation_metadata()).get("hasleader") == "true",
+        )
+        try:
+            await self._api.stream(method, self._token(context), stream)
+        except AegisError as error:
+            await context.abort(*status_of(error))
+        except ENDED:
+            pass
+
+    def _token(self, context: Any) -> str:
+        """Return the caller's token. Raises EtcdError for a connection that didn't come through the port."""
+        connection = self._connections.get(context.peer())
+        if connection is None:
+            raise EtcdError(Status(grpc.StatusCode.UNAVAILABLE, "aegis: connect to the gateway's port"))
+        metadata = dict(context.invocation_metadata())
+        shown = metadata.get("token") or metadata.get("authorization", "")
+        return token_of(shown, connection.transport, self._certificate_tokens)
+
+
+def _parse(method: Method, message: bytes) -> Proto:
+    """Decode a request. Raises EtcdError if it is malformed."""
+    try:
+        return method.request.FromString(message)
+    except DecodeError:
+        raise EtcdError(invalid(f"aegis: the {method.request.__name__} is malformed or nested too deeply")) from None
+
+
+async def _refuse(path: str, messages: AsyncIterator[bytes], context: Any) -> None:
+    """End the call of an unknown method."""
+    await context.abort(*unimplemented(path))

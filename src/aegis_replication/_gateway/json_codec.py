@@ -1,0 +1,76 @@
+"""Requests and responses in etcd's JSON form: protobuf's mapping with the schema's field names."""
+
+import re
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import msgspec
+from google.protobuf import json_format
+
+from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX
+from aegis_replication._gateway.schema import Proto
+from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, invalid
+
+BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
+"""The size of one request, allowing for base64."""
+
+_MARKS_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
+_MARK: Final = re.compile(rb'[{}\[\]",\\]')
+_BASE64: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
+_BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd")
+
+
+async def split_objects(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield each JSON object of a body as soon as it is complete, then any rest. Raises EtcdError beyond the limits."""
+    buffer, in_string = bytearray(), False
+    position = depth = marks = 0
+    async for chunk in chunks:
+        buffer += chunk
+        while found := _MARK.search(buffer, position):
+            mark, position, marks = found[0], found.end(), marks + 1
+            if marks > _MARKS_MAX or position > BODY_BYTES_MAX:
+                raise EtcdError(REQUEST_TOO_LARGE)
+            if mark == b'"':
+                in_string = not in_string
+            elif in_string:
+                position += mark == b"\\"
+            elif mark in b"{[":
+                depth += 1
+            elif mark in b"}]" and (depth := depth - 1) <= 0:
+                yield bytes(buffer[:position])
+                del buffer[:position]
+                position = depth = marks = 0
+        position = max(position, len(buffer))
+        if position > BODY_BYTES_MAX:
+            raise EtcdError(REQUEST_TOO_LARGE)
+    if buffer.strip():
+        yield bytes(buffer)
+
+
+def parse_request(kind: Any, text: bytes) -> Proto:
+    """Return a message of the class `kind`. Unknown fields are ignored. Raises EtcdError if `text` is malformed."""
+    try:
+        fields = msgspec.json.decode(text, type=dict[str, Any])
+        _check_base64(fields)
+        return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+    except (msgspec.MsgspecError, json_format.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
+        reason = str(error)[-200:].encode(errors="replace").decode()
+        raise EtcdError(invalid(f"aegis: the body is not a {kind.__name__}: {reason}")) from None
+
+
+def format_response(response: Proto) -> bytes:
+    """Return a message as one line of JSON."""
+    return msgspec.json.encode(json_format.MessageToDict(response, preserving_proto_field_name=True))
+
+
+def _check_base64(value: Any) -> None:
+    """Raise ValueError for a key or value that isn't base64. Protobuf's parser would skip the invalid characters."""
+    if isinstance(value, list):
+        for each in value:
+            _check_base64(each)
+    elif isinstance(value, dict):
+        for name, each in value.items():
+            if name not in _BYTES_FIELDS:
+                _check_base64(each)
+            elif each is not None and not (isinstance(each, str) and _BASE64.fullmatch(each)):
+                raise ValueError(f"{name} must be encoded in base64")

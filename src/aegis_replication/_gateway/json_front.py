@@ -1,0 +1,135 @@
+"""The HTTP/1.1 side of the port: the API as JSON, /version and /health."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+from grpc import StatusCode
+
+from aegis_replication._gateway.api import Api, Method, unimplemented
+from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
+from aegis_replication._gateway.members import VERSION
+from aegis_replication._gateway.schema import Proto
+from aegis_replication._gateway.security import token_of
+from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, Status, invalid, status_of
+from aegis_replication._gateway.streams import Stream
+from aegis_replication.errors import AegisError
+
+_BODY_SECONDS: Final = 60.0
+_INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that keep-alives go on
+_JSON: Final = {"Content-Type": "application/json"}
+_FROM_BROWSER: Final = Status(StatusCode.PERMISSION_DENIED, "aegis: web pages may not call the gateway: omit Origin")
+_HTTP_STATUSES: Final = {  # all others are 400
+    StatusCode.UNAUTHENTICATED: 401,
+    StatusCode.PERMISSION_DENIED: 403,
+    StatusCode.NOT_FOUND: 404,
+    StatusCode.RESOURCE_EXHAUSTED: 429,
+    StatusCode.UNIMPLEMENTED: 501,
+    StatusCode.UNAVAILABLE: 503,
+}
+
+
+class JsonFront:
+    """Serves the API on the connections that it adopts."""
+
+    def __init__(self, api: Api, certificate_tokens: Mapping[str, str]) -> None:
+        self._api, self._certificate_tokens = api, certificate_tokens
+        paths = {method.path: method for method in api.methods}
+        paths |= {f"kv/{path}": method for path, method in paths.items() if path.startswith("lease/")}
+        self._methods = {f"/{version}/{path}": paths[path] for path in paths for version in ("v3", "v3beta")}
+        self._server = web.Server(self._handle, handler_cancellation=True, access_log=None, auto_decompress=False)
+
+    def adopt(self) -> asyncio.Protocol:
+        """Return the protocol for a connection that speaks HTTP/1.1."""
+        return self._server()
+
+    async def stop(self) -> None:
+        """End all calls. The port has closed their connections."""
+        await self._server.shutdown(1.0)
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer one HTTP request."""
+        if request.path == "/version":
+            return _respond({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION})
+        if request.path == "/health":
+            return await self._health()
+        try:
+            method = self._route(request)
+            if request.headers.get("Expect", "").lower() == "100-continue":
+                await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            connection = request.transport or asyncio.BaseTransport()
+            token = token_of(request.headers.get("Authorization", ""), connection, self._certificate_tokens)
+            return await (self._stream if method.is_stream else self._call)(method, token, request)
+        except AegisError as error:
+            return _respond(*_describe(error))
+
+    def _route(self, request: web.BaseRequest) -> Method:
+        """Return the method that a request calls. Raises EtcdError if its headers rule the call out."""
+        method = self._methods.get(request.path)
+        if method is None:
+            raise EtcdError(unimplemented(request.path))
+        if request.method != "POST":
+            raise EtcdError(Status(StatusCode.UNIMPLEMENTED, "Method Not Allowed"))
+        if "Origin" in request.headers:  # otherwise any web page could write to a gateway on loopback
+            raise EtcdError(_FROM_BROWSER)
+        if (request.content_length or 0) > BODY_BYTES_MAX:
+            raise EtcdError(REQUEST_TOO_LARGE)
+        return method
+
+    async def _health(self) -> web.Response:
+        """Report whether the cluster answers."""
+        try:
+            await self._api.has_users()
+        except AegisError as error:
+            return _respond({"health": "false", "reason": status_of(error).text}, 503)
+        return _respond({"health": "true", "reason": ""})
+
+    async def _call(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
+        """Serve a unary call."""
+        try:
+            async with asyncio.timeout(_BODY_SECONDS):
+                text = await anext(split_objects(request.content.iter_any()), b"{}")
+        except TimeoutError:
+            raise EtcdError(invalid(f"aegis: the body didn't arrive within {_BODY_SECONDS:g} s")) from None
+        response = await self._api.call(method, token, parse_request(method.request, text))
+        return web.Response(body=await _format(response), headers=_JSON)
+
+    async def _stream(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
+        """Serve a streaming call. Each response is one line and one chunk."""
+        output = web.StreamResponse(headers=_JSON)
+
+        async def send(response: Proto) -> None:
+            await output.prepare(request)
+            await output.write(b'{"result":%b}\n' % await _format(response))
+
+        requests = (parse_request(method.request, text) async for text in split_objects(request.content.iter_any()))
+        stream = Stream(requests, send, request.headers.get("Grpc-Metadata-Hasleader") == "true")
+        with suppress(ConnectionError):
+            try:
+                await self._api.stream(method, token, stream)
+            except AegisError as error:
+                fields, http_status = _describe(error)
+                if not output.prepared:
+                    return _respond({"error": fields}, http_status)
+                await output.write(msgspec.json.encode({"error": fields}) + b"\n")
+        return output
+
+
+async def _format(response: Proto) -> bytes:
+    """Return a response as JSON."""
+    is_large = response.ByteSize() > _INLINE_BYTES
+    return await asyncio.to_thread(format_response, response) if is_large else format_response(response)
+
+
+def _describe(error: AegisError) -> tuple[dict[str, Any], int]:
+    """Return the JSON fields and the HTTP status of an error."""
+    code, text = status_of(error)
+    return {"code": code.value[0], "message": text}, _HTTP_STATUSES.get(code, 400)
+
+
+def _respond(fields: Mapping[str, Any], http_status: int = 200) -> web.Response:
+    """Return a JSON response."""
+    return web.Response(body=msgspec.json.encode(fields), status=http_status, headers=_JSON)

@@ -1,0 +1,61 @@
+"""MemberList, Status and Alarm. The members are the gateways, because clients connect to the listed URLs."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import xxhash
+from grpc import StatusCode
+
+from aegis_replication._gateway import statuses
+from aegis_replication._gateway.backend import Backend
+from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.statuses import EtcdError, Status
+from aegis_replication._server.observability.rows import home_of
+
+VERSION: Final = "3.6.0"
+"""The version of etcd that the gateway reports. Clients choose paths and features by it."""
+
+
+def member_id(url: str) -> int:
+    """Return the member id of the gateway at `url`."""
+    return xxhash.xxh3_64_intdigest(url.encode()) or 1
+
+
+def describe_members(urls: Sequence[str]) -> Proto:
+    """Return a MemberListResponse without a header."""
+    response = pb.MemberListResponse()
+    for url in sorted(urls, key=member_id):
+        response.members.add(ID=member_id(url), name=url.partition("://")[2], clientURLs=[url])
+    return response
+
+
+async def list_members(urls: Sequence[str], backend: Backend, request: Proto) -> Proto:
+    """Serve MemberList."""
+    return backend.stamp(describe_members(urls), await backend.header(is_serializable=not request.linearizable), 0)
+
+
+async def report_status(urls: Sequence[str], backend: Backend, request: Proto) -> Proto:
+    """Serve Status from the most advanced node. While the cluster has a leader, the first member stands for it."""
+    header = await backend.header(is_serializable=True)
+    nodes = await backend.client.status()
+    node = max(nodes, key=lambda each: (each.role == "leader", home_of(each.report).get("applied_index", -1)))
+    group, disk = home_of(node.report), node.report.get("disk", {})
+    response = backend.stamp(pb.StatusResponse(version=VERSION, storageVersion=VERSION, downgradeInfo={}), header)
+    response.raftTerm = response.header.raft_term
+    response.raftIndex, response.raftAppliedIndex = group.get("committed_index", 0), group.get("applied_index", 0)
+    response.dbSize = disk.get("allocated_bytes") or 1  # etcdctl divides by it
+    response.dbSizeInUse, response.dbSizeQuota = disk.get("live_bytes") or 0, disk.get("size_bytes") or 0
+    if group.get("leader"):
+        response.leader = min(map(member_id, urls))
+    else:
+        response.errors.append(statuses.NO_LEADER.text)
+    if disk.get("full"):
+        response.errors.append(statuses.NO_SPACE.text)
+    return response
+
+
+async def list_alarms(backend: Backend, request: Proto) -> Proto:
+    """Serve Alarm. The list is always empty."""
+    if request.action != request.GET:
+        raise EtcdError(Status(StatusCode.UNIMPLEMENTED, "aegis: there are no alarms to change: see `aegis status`"))
+    return backend.stamp(pb.AlarmResponse(), await backend.header())

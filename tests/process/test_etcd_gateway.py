@@ -1,0 +1,131 @@
+"""The port of the etcd gateway: both protocols, their limits, TLS, and the refusals at the start."""
+
+import json
+import ssl
+
+import aiohttp
+import grpc
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._gateway import port
+from aegis_replication._gateway.requests import DEPTH_MAX
+from aegis_replication._gateway.schema import pb
+from aegis_replication._gateway.security import read_certificate_tokens
+from aegis_replication._gateway.server import connector, serve_etcd
+from aegis_replication.errors import ConfigError
+from tests.support.certificate_sets import Certificates
+from tests.support.etcd_calls import etcd_client
+from tests.support.free_ports import addresses
+
+ANY_PORT = "127.0.0.1:0"
+
+
+def gateway_of(cluster, **options):
+    return serve_etcd(lambda token: cluster.client(token=token), ANY_PORT, **options)
+
+
+def nested(depth):
+    operation = {"request_txn": nested(depth - 1)} if depth > 1 else {"request_put": {"key": b"k", "prev_kv": True}}
+    return {"success": [operation]}
+
+
+@pytest.fixture
+async def etcd():
+    async with aegis.LocalCluster(1) as cluster, gateway_of(cluster) as url, etcd_client(url) as client:
+        yield client
+
+
+async def test_grpc_and_json_share_the_port_and_a_watch_outlives_its_request_body(etcd):
+    async with etcd.session.post("/v3/watch", json={"create_request": {"key": "aw=="}}) as stream:
+        assert json.loads(await stream.content.readline())["result"]["created"]
+        await etcd.json("LeaseGrant", ID=-5, TTL=600)
+        await etcd.grpc("Put", key=b"k", lease=-5)
+        (event,) = json.loads(await stream.content.readline())["result"]["events"]
+
+    assert event["kv"] == {"key": "aw==", "create_revision": "2", "mod_revision": "2", "version": "1", "lease": "-5"}
+    for call in (etcd.grpc, etcd.json):
+        assert (await call("Range", key=b"k"))["kvs"] == [event["kv"]]
+        assert (await call("LeaseKeepAlive", ID=-5))["TTL"] == "600"
+        assert (await call("Status"))["leader"] == (await call("MemberList"))["members"][0]["ID"]
+
+
+@pytest.mark.filterwarnings("ignore:Sending a large body")
+async def test_bad_requests_are_refused_with_their_reason(etcd):
+    deep = inner = pb.TxnRequest()
+    for _ in range(200):
+        inner = inner.success.add().request_txn
+
+    for call in (etcd.grpc, etcd.json):
+        assert (await call("Txn", **nested(DEPTH_MAX)))["succeeded"]
+        assert "too many operations" in (await call("Txn", **nested(DEPTH_MAX + 1)))["message"]
+        for size in (2**20 + 1, 1600 * 1024, 2400 * 1024):
+            assert "large" in (await call("Put", key=b"k", value=bytes(size)))["message"]
+    with pytest.raises(grpc.RpcError, match="nested too deeply"):
+        await etcd.stub("Txn")(deep)
+    with pytest.raises(grpc.RpcError, match=r"(?s)UNIMPLEMENTED.*aegis backup"):
+        await etcd.channel.unary_unary("/etcdserverpb.Maintenance/Snapshot")(b"")
+    assert (await etcd.post("auth/enable", "{}"))["http"] == 501
+    assert "base64" in (await etcd.post("kv/put", '{"key": "a b c d"}'))["message"]
+    assert (await etcd.post("watch", "{"))["http"] == 400
+    assert (await etcd.post("kv/put", '{"key": "aw=="}', {"Origin": "null"}))["http"] == 403
+
+
+async def test_a_connection_beyond_the_limit_is_closed_and_the_others_go_on(etcd, monkeypatch):
+    monkeypatch.setattr(port, "CONNECTIONS_MAX", 1)
+    await etcd.grpc("Put", key=b"k")
+
+    with pytest.raises(aiohttp.ClientError):
+        await etcd.json("Put", key=b"k")
+
+    assert (await etcd.grpc("Put", key=b"k"))["header"]["revision"] == "3"
+
+
+def secure_client(url, tls):
+    context, files = ssl.create_default_context(cafile=tls.ca), [tls.ca]
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    if tls.cert:
+        files += [tls.cert.with_suffix(".key"), tls.cert]
+        context.load_cert_chain(tls.cert, files[1])
+    return etcd_client(url, grpc.ssl_channel_credentials(*(file.read_bytes() for file in files)), context)
+
+
+async def test_with_tls_a_caller_never_gets_the_rights_of_the_gateways_certificate(tmp_path):
+    inside, outside, (address,) = Certificates(tmp_path / "in"), Certificates(tmp_path / "out"), addresses(1)
+    async with aegis.open(listen=address, tls=inside.good("node", "n1")) as db:
+        token = await db.add_user("root", "admin")
+        (tmp_path / "alice.token").touch(0o600)
+        (tmp_path / "alice.token").write_text(token)
+        options = {"tls": outside.good("node", "g1"), "certificate_tokens": read_certificate_tokens(tmp_path)}
+        async with (
+            serve_etcd(connector(address, tls=inside.good("client", "root")), ANY_PORT, **options) as url,
+            secure_client(url, outside.good("client", "alice", ca=outside.ca)) as alice,
+            secure_client(url, outside.good("client", "root", ca=outside.ca)) as unmapped,
+            secure_client(url, outside.none()) as stranger,
+            etcd_client(url.replace("https", "http")) as plain,
+        ):
+            for call in (alice.grpc, alice.json):
+                assert "header" in await call("Put", key=b"k", value=bytes(200_000))
+                assert (await call("Range", key=b"k"))["count"] == "1"
+            for call in (unmapped.grpc, unmapped.json):
+                assert (await call("Put", key=b"k"))["message"] == "etcdserver: user name is empty"
+                assert "header" in await call("Put", token, key=b"k")
+            for client in (stranger, plain):
+                assert (await client.grpc("Put", token, key=b"k"))["code"] == 14
+            assert "requires TLS" in await (await plain.session.get("/version")).text()
+
+
+async def test_an_unprotected_port_beyond_loopback_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_replication._gateway.server.is_loopback", lambda address: False)
+    optional = Certificates(tmp_path / "certs").good("node", "g1", client_cert="optional")
+
+    async with aegis.LocalCluster(1) as cluster:
+        for tls, reason in ((None, "without TLS"), (optional, "no users")):
+            with pytest.raises(ConfigError, match=reason):
+                await gateway_of(cluster, tls=tls).__aenter__()
+
+
+async def test_a_sharded_cluster_is_refused():
+    async with aegis.LocalCluster(1, shards=2) as cluster:
+        with pytest.raises(ConfigError, match="one order of revisions"):
+            await gateway_of(cluster).__aenter__()
