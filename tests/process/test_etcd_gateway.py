@@ -1,5 +1,6 @@
 """The port of the etcd gateway: both protocols, their limits, TLS, and the refusals at the start."""
 
+import asyncio
 import json
 import ssl
 
@@ -69,6 +70,17 @@ async def test_bad_requests_are_refused_with_their_reason(etcd):
     assert "base64" in (await etcd.post("kv/put", '{"key": "a b c d"}'))["message"]
     assert (await etcd.post("watch", "{"))["http"] == 400
     assert (await etcd.post("kv/put", '{"key": "aw=="}', {"Origin": "null"}))["http"] == 403
+
+
+async def test_a_malformed_header_is_not_logged(etcd, caplog):
+    url = (await etcd.session.get("/version")).url
+    reader, writer = await asyncio.open_connection(url.host, url.port)
+
+    writer.write(b"GET / HTTP/1.1\r\nAuthorization: secret\0\r\n\r\n")
+
+    assert b"400" in await reader.read()
+    assert "secret" not in caplog.text
+    writer.close()
 
 
 async def test_a_connection_beyond_the_limit_is_closed_and_the_others_go_on(etcd, monkeypatch):

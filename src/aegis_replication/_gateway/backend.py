@@ -115,7 +115,7 @@ class Backends:
         """Provide the backend of a token for one call. A backend that the cluster refuses is discarded."""
         backend = None
         try:
-            backend = self._pool[token] = self._pool.pop(token, None) or await self._open(token)
+            backend = self._pool[token] = self._pool.pop(token) if token in self._pool else await self._open(token)
             backend.calls += 1
             if len(self._pool) > CLIENTS_MAX:
                 await self._evict(token)

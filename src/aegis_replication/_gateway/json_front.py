@@ -1,12 +1,14 @@
 """The HTTP/1.1 side of the port: the API as JSON, /version and /health."""
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 from grpc import StatusCode
 
 from aegis_replication._gateway.api import Api, Method, unimplemented
@@ -19,7 +21,7 @@ from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 
 _BODY_SECONDS: Final = 60.0
-_INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that keep-alives go on
+_INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that lease renewals continue
 _JSON: Final = {"Content-Type": "application/json"}
 _FROM_BROWSER: Final = Status(StatusCode.PERMISSION_DENIED, "aegis: web pages may not call the gateway: omit Origin")
 _HTTP_STATUSES: Final = {  # all others are 400
@@ -31,6 +33,10 @@ _HTTP_STATUSES: Final = {  # all others are 400
     StatusCode.UNAVAILABLE: 503,
 }
 
+# aiohttp would log each malformed request with the offending line, which may hold a token.
+_LOG: Final = logging.getLogger("aegis.gateway.http")
+_LOG.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
+
 
 class JsonFront:
     """Serves the API on the connections that it adopts."""
@@ -40,7 +46,9 @@ class JsonFront:
         paths = {method.path: method for method in api.methods}
         paths |= {f"kv/{path}": method for path, method in paths.items() if path.startswith("lease/")}
         self._methods = {f"/{version}/{path}": paths[path] for path in paths for version in ("v3", "v3beta")}
-        self._server = web.Server(self._handle, handler_cancellation=True, access_log=None, auto_decompress=False)
+        self._server = web.Server(
+            self._handle, handler_cancellation=True, logger=_LOG, access_log=None, auto_decompress=False
+        )
 
     def adopt(self) -> asyncio.Protocol:
         """Return the protocol for a connection that speaks HTTP/1.1."""

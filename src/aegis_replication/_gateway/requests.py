@@ -1,7 +1,7 @@
 """Validation of etcd's key-value requests, and their translation into the steps of a Txn."""
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from aegis_replication._gateway import statuses
@@ -86,7 +86,11 @@ def remove_step(request: Proto, branch: int = ALWAYS) -> Remove:
     return Remove(branch, *span_of(request.key, request.range_end), request.prev_kv)
 
 
-_STEPS: Final = {"request_range": read_step, "request_put": write_step, "request_delete_range": remove_step}
+_STEPS: Final[dict[str, Callable[[Proto, int], Step]]] = {
+    "request_range": read_step,
+    "request_put": write_step,
+    "request_delete_range": remove_step,
+}
 
 
 def flatten(request: Proto) -> Txn:
