@@ -287,7 +287,9 @@ class Database(Client):
         if member.raft.peers or not member.is_running:
             return
         replicas = [each for each in [*member.node.engine.replicas.values()] if key_value_of(each.machine) is not None]
-        if not replicas or any(set(each.raft.configuration.voters) != {member.id} for each in replicas):
+        if all(each.raft.log.last_index <= 1 for each in replicas):
+            return  # a new node has no keys, so `open` needn't wait for its first election
+        if any(set(each.raft.configuration.voters) != {member.id} for each in replicas):
             return
         try:
             with contextlib.suppress(AegisError):  # the caller's first request reports a node that can't serve
