@@ -46,7 +46,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     ),
     "disk-store-instances": Scenario(
         "instances on the disk store",
-        partial(DiskStoreRun, lambda seed, options, _: InstanceRun(seed, options)),
+        partial(DiskStoreRun, InstanceRun),
         shards_min=1,
         shards_default=3,
     ),

@@ -63,7 +63,8 @@ class Ticker:
     def admit(self, command: Message) -> Failure | None:
         """Queue what must precede a command of the new entry format. Return a Failure if that isn't possible."""
         if not command.needs_tracking:
-            return self._explain_old_format() if self._replica.raft.configuration.format < FORMAT_COORDINATION else None
+            is_old = self._replica.raft.configuration.format < FORMAT_COORDINATION
+            return self.explain_old_format("ranges in transactions") if is_old else None
         if self._machine.tracked is None:
             return self.start_tracking()
         # Without a clock, no Tick is needed: the clock will start later, from the reading that this command sees.
@@ -75,7 +76,7 @@ class Ticker:
         """Queue a Track on the leader unless one is pending. Return a Failure if that isn't possible."""
         replica = self._replica
         if replica.raft.configuration.format < FORMAT_COORDINATION:
-            return self.explain_old_format("watches, leases, expiring keys, snapshots and ranges in transactions")
+            return self.explain_old_format("watches, leases, expiring keys and snapshots")
         if replica.full:
             return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
         if self.pending:
