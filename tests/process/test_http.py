@@ -107,7 +107,7 @@ async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsy
     for row in told["nodes"]:
         page = pages[row["node"]]
         [own] = page["nodes"]
-        assert page.keys() == told.keys()
+        assert page.keys() == told.keys() - {"differences"}  # one node has nothing to compare its settings with
         assert own.keys() == row.keys()
         assert (page["leader"], page["healthy"], page["troubles"]) == (told["leader"], True, [])
         for key in ("node", "role", "term", "address", "filesystem", "version", "loop"):

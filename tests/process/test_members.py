@@ -326,7 +326,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     why = "gives it no connection: n4 knows formats up to 1, this group writes format 3: start n4 with"
     assert code == exit_codes.ERROR
     assert why in talk
-    assert why.replace("gives it", "gives n4") in listed
+    assert why.replace("gives it no connection", "refuses connections from n4") in listed
 
 
 def test_the_commands_refuse_what_can_not_be_saying_why(aegis):

@@ -3,7 +3,12 @@
 import asyncio
 import selectors
 from collections.abc import Coroutine
+from itertools import count
+from types import SimpleNamespace
 from typing import Any, TypeVar
+from unittest.mock import patch
+
+from aegis_replication._client.transactions import tickets
 
 T = TypeVar("T")
 
@@ -38,4 +43,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 def run(main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to its end in virtual time."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(main)
+        # In virtual time, reservations often have equal ages. Their random owner ids would then decide the order.
+        owners = count(1)
+        with patch.object(tickets, "secrets", SimpleNamespace(randbits=lambda _: next(owners))):
+            return runner.run(main)

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import io
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -31,10 +32,13 @@ class Keys(dict):
     async def __aexit__(self, *_):
         pass
 
-    async def put(self, key: bytes, value: bytes) -> None:
+    async def put(self, key: bytes, value: bytes, ttl=None) -> None:
         if len(value) > 100:
             raise LimitExceeded("the value", len(value), 100)
         self[key] = value
+
+    async def _topology(self, name):
+        return SimpleNamespace(each=AsyncMock(return_value={}))  # no shard tracks expiry
 
     async def count(self, **_) -> int:
         return len(self)
@@ -277,7 +281,7 @@ def test_an_import_puts_all_before_a_bad_line_and_goes_on_from_it(aegis, keys, t
 
 
 def test_of_lines_with_one_key_the_last_counts_however_long_the_others_take(aegis, keys, monkeypatch, tmp_path):
-    async def put(key: bytes, value: bytes) -> None:
+    async def put(key: bytes, value: bytes, ttl=None) -> None:
         for _ in range(int(value)):
             await asyncio.sleep(0)
         keys[key] = value

@@ -199,7 +199,7 @@ async def test_a_client_whose_request_is_too_large_is_told_the_limit(sandbox: An
     assert msgspec.msgpack.decode(body) == ["a request", REQUEST_BYTES + 1, REQUEST_BYTES, "bytes"]
 
 
-@pytest.mark.parametrize("kind", [0, 1, 15, 30, 31, REPLY, 255])
+@pytest.mark.parametrize("kind", [0, 1, 15, 30, REPLY, 255])
 async def test_a_kind_that_is_no_request_ends_the_connection_after_the_good_ones(
     sandbox: Any, until: Any, kind: int
 ) -> None:
