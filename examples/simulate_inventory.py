@@ -9,7 +9,7 @@ from aegis_replication.simulation import Cluster, run_many
 
 
 class Inventory(aegis.StateMachine):
-    """Requests are drawn from these signatures; see docs/testing.md for how to bring your own."""
+    """Requests are drawn from these signatures; see docs/internals/testing.md for how to bring your own."""
 
     stock: dict[str, int]
     reserved: dict[str, int]

@@ -19,7 +19,7 @@ Add a fourth, and write its name into MEMBERS below, for later starts:
     python three_nodes.py n4
     aegis node add n4=127.0.0.1:7404 --endpoints 127.0.0.1:7501
 
-Look at them, and back them up while they run (docs/recovery.md shows how to restore):
+Look at them, and back them up while they run (docs/how-to/recovery.md shows how to restore):
 
     aegis status --endpoints 127.0.0.1:7501
     aegis backup seats.backup --endpoints 127.0.0.1:7501

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: what of a cluster wants somebody's eyes, and why. The metrics are in docs/metrics.md.
+# Alert rules for Prometheus: what of a cluster wants somebody's eyes, and why. The metrics are in docs/reference/metrics.md.
 #
 # `severity: page` is for what stops writes or soon will; `severity: ticket` can wait until morning. The rules tell
 # clusters apart by the label `job`, so scrape each cluster as a job of its own. What a rule should say of a node that
@@ -20,7 +20,7 @@ groups:
             Writes and linearizable reads wait. Fewer than a majority of the voters can reach one another, or all of their
             disks are full. An election takes less than a second, so this one isn't coming by itself: `aegis status` names
             the nodes that don't answer; start those. If a majority is gone for good, see "A lost majority" in
-            docs/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
+            docs/how-to/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
 
       - alert: AegisNodeWithoutLeader
         expr: >-
@@ -178,7 +178,7 @@ groups:
           summary: "{{ $labels.instance }}: the {{ $labels.certificate }} certificate expires in {{ $value | humanizeDuration }}"
           description: >-
             From then on no new connection with this node succeeds, and it can't start. Renew it with `aegis cert node
-            NAME --renew` and copy the files; docs/security.md says how an authority is replaced.
+            NAME --renew` and copy the files; docs/how-to/security.md says how an authority is replaced.
 
       - alert: AegisCertificateNotLoaded
         expr: aegis_tls_reload_failed == 1

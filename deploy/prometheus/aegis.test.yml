@@ -50,7 +50,7 @@ tests:
                 Writes and linearizable reads wait. Fewer than a majority of the voters can reach one another, or all of their
                 disks are full. An election takes less than a second, so this one isn't coming by itself: `aegis status` names
                 the nodes that don't answer; start those. If a majority is gone for good, see "A lost majority" in
-                docs/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
+                docs/how-to/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
     promql_expr_test:
       - expr: ALERTS{alertname="AegisNodeWithoutLeader", alertstate="firing"}
         eval_time: 3m

@@ -1,6 +1,6 @@
 """A transaction API with an explicit coordinator and per-shard operations, and the types for `tx.enlist`.
 
-`db.transaction()` and `db.transact()` are the more concise equivalents: see docs/transactions.md.
+`db.transaction()` and `db.transact()` are the more concise equivalents: see docs/how-to/transactions.md.
 """
 
 from typing import Any, Final, TypeAlias

@@ -1,11 +1,15 @@
-"""Is every name that docs/compatibility.md gives importable?"""
+"""Is every name that docs/reference/compatibility.md gives importable?"""
 
 import re
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-PAGE = (Path(__file__).parents[2] / "docs" / "compatibility.md").read_text().partition("## From the Rust crate")[2]
+PAGE = (
+    (Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md")
+    .read_text()
+    .partition("## From the Rust crate")[2]
+)
 ROWS = [line.split("|") for line in PAGE.splitlines() if line.startswith("| ") and "---" not in line]
 NAMES = sorted({name for row in ROWS for name in re.findall(r"`(aegis_replication[\w.]*)`", row[2])})
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 
@@ -36,7 +36,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 def test_a_broken_link_is_noticed() -> None:
     page = ROOT / "README.md"
 
-    assert broken(page, "[a](docs/never-was.md) [b](docs/client.md#never-was) [c](docs/client.md)") == [
+    assert broken(page, "[a](docs/never-was.md) [b](docs/how-to/client.md#never-was) [c](docs/how-to/client.md)") == [
         "docs/never-was.md",
-        "docs/client.md#never-was",
+        "docs/how-to/client.md#never-was",
     ]

@@ -1,11 +1,11 @@
-"""Does docs/metrics.md list exactly the metrics that a node has, and do its expressions name no others?"""
+"""Does docs/reference/metrics.md list exactly the metrics that a node has, and do its expressions name no others?"""
 
 import re
 from pathlib import Path
 
 from aegis_replication._server.observability.metrics import METRICS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (gauge|counter|histogram) \| (.*?) ?\| (.+) \|$", re.MULTILINE)
 
 

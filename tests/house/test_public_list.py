@@ -51,7 +51,7 @@ def test_both_apis_offer_the_same_names() -> None:
 
 @pytest.mark.parametrize("page", ["client", "transactions", "objects"])
 def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
-    named = re.findall(r"`([A-Z]\w+)`", (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8"))
+    named = re.findall(r"`([A-Z]\w+)`", (ROOT / "docs" / "how-to" / f"{page}.md").read_text(encoding="utf-8"))
 
     assert {name for name in named if hasattr(aegis_replication.errors, name)} - {*sync.__all__} == set()
 

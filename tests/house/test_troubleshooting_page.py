@@ -1,11 +1,11 @@
-"""The messages on docs/troubleshooting.md are those that the program prints."""
+"""The messages on docs/how-to/troubleshooting.md are those that the program prints."""
 
 import ast
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "how-to" / "troubleshooting.md").read_text(encoding="utf-8")
 VARIABLE = re.compile(r"\.\.\.|\bN\b|\bn\d\b|\d+")
 
 

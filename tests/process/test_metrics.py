@@ -16,7 +16,7 @@ pytest.importorskip("prometheus_client", reason="the extra http is not installed
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 HUNG_SECONDS = 60.0
-PAGE = Path(__file__).parents[2] / "docs" / "metrics.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
 
 
 def scrape(node) -> str:

@@ -69,7 +69,7 @@ _COMMANDS = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code (docs/commands.md). `arguments` don't hold the program's name."""
+    """Run one command and return its exit code (docs/reference/commands.md). `arguments` omits the program name."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     debug = _take_debug(words)
     _end_on_sigterm()

@@ -1,4 +1,4 @@
-"""Consistent hashing: eight algorithms that implement the `Placement` protocol. See docs/hash.md."""
+"""Consistent hashing: eight algorithms that implement the `Placement` protocol. See docs/reference/hash.md."""
 
 from aegis_replication.hash.anchor import AnchorHash
 from aegis_replication.hash.bounded_load import BoundedLoad

@@ -1,4 +1,4 @@
-"""Ordered partition keys, and strategies that map them to token ranges. See docs/partition.md."""
+"""Ordered partition keys, and strategies that map them to token ranges. See docs/reference/partition.md."""
 
 from aegis_replication.partition.calendar import TimeBucket, TimeStrategy
 from aegis_replication.partition.encoding import KeyValue

@@ -1,6 +1,6 @@
 """Sharding: the mapping of keys to Raft groups, request routing and replica placement.
 
-Plain values and functions, without network, clock or disk. docs/shard.md shows how to use them.
+Plain values and functions, without network, clock or disk. docs/reference/shard.md shows how to use them.
 """
 
 from aegis_replication.shard.map import Route, Shard, ShardMap, Strategy

@@ -154,7 +154,7 @@ class Chain:
         body = record.data[HEADER_BYTES : HEADER_BYTES + record.header.body_bytes]
         kind = _kind_of(record)
         if not record.is_whole and kind in (None, Kind.CONFIGURATION):
-            if kind is not None:  # why a node refuses to start then: docs/why-it-is-safe.md, "A damaged configuration"
+            if kind is not None:  # see docs/internals/why-it-is-safe.md, "A damaged configuration"
                 head = decode_head(body)
                 self.fault = f"{fault[0]}, the members as of entry {head.term}:{head.index}", fault[1]
             return None

@@ -247,7 +247,7 @@ class Transaction:
 
         Returns the result of the resource's `begin`: for a DbApiResource, the connection to use. Enlisting a resource
         again returns the same result. After a crash, `Client.recover_resources` finishes the commit. The resource and
-        the keys have no common isolation; see docs/external-resources.md.
+        the keys have no common isolation; see docs/how-to/external-resources.md.
         """
         return self._thread.call(self._inner.enlist(resource))
 

@@ -1,6 +1,6 @@
 """Parsing, checking and refusing the handshake of a TCP connection.
 
-docs/wire.md describes it. Each side sends one `wire.Hello`, and nothing else is parsed before the other's.
+docs/internals/wire.md describes it. Each side sends one `wire.Hello`, and nothing else is parsed before the other's.
 """
 
 from typing import Final, NamedTuple

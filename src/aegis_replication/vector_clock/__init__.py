@@ -1,4 +1,4 @@
-"""Logical clocks and version vectors for tracking causality. They need no cluster. See docs/vector_clock.md."""
+"""Logical clocks and version vectors for tracking causality. See docs/reference/vector_clock.md."""
 
 from aegis_replication.vector_clock.clock import Ordering, VectorClock
 from aegis_replication.vector_clock.dotted import DottedVersionVectorSet

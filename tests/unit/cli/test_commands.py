@@ -320,7 +320,7 @@ def test_completion_scripts_are_accepted_by_their_shell(aegis, tmp_path: Path):
 
 
 def test_the_page_of_commands_names_every_command_and_exit_code():
-    page = (Path(__file__).parents[3] / "docs" / "commands.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "commands.md").read_text()
 
     listed = {
         words for row in re.findall(r"^\| (`.*?) \|", page, re.MULTILINE) for words in re.findall(r"`([^`]*)`", row)

@@ -13,7 +13,7 @@ CONSOLE = re.compile(r"^```console\n\$ (?P<command>[^\n]*)\n(?P<shown>.*?)^```$"
 
 
 def console_blocks() -> list[tuple[str, str]]:
-    pages = [ROOT / "docs" / "hash.md", ROOT / "docs" / "partition.md"]
+    pages = [ROOT / "docs" / "reference" / "hash.md", ROOT / "docs" / "reference" / "partition.md"]
     return [(each["command"], each["shown"]) for page in pages for each in CONSOLE.finditer(page.read_text("utf-8"))]
 
 

@@ -52,8 +52,8 @@ async def connect(address: str, kind: Any = "grpc", **options: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def stubs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Any, Any]:
-    """The classes Chunk and NodeStub, as protoc makes them of docs/wire.md."""
-    page = (Path(__file__).parents[3] / "docs" / "wire.md").read_text(encoding="utf-8")
+    """The classes Chunk and NodeStub, as protoc makes them of docs/internals/wire.md."""
+    page = (Path(__file__).parents[3] / "docs" / "internals" / "wire.md").read_text(encoding="utf-8")
     folder = tmp_path_factory.mktemp("stubs")
     (folder / "node.proto").write_text(re.findall(r"```proto\n(.*?)```", page, re.DOTALL)[0])
     assert not protoc.main(["", f"-I{folder}", f"--python_out={folder}", f"--grpc_python_out={folder}", "node.proto"])

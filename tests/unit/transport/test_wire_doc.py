@@ -1,4 +1,4 @@
-"""docs/wire.md says what the code does: its kinds, statuses and limits, and a conversation, byte by byte."""
+"""docs/internals/wire.md says what the code does: its kinds, statuses and limits, and a conversation, byte by byte."""
 
 import re
 from pathlib import Path
@@ -21,7 +21,7 @@ from aegis_replication._core.protocol.wire import Hello, Limits
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport.handshake import take_hello
 
-PAGE = (Path(__file__).parents[3] / "docs" / "wire.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "wire.md").read_text(encoding="utf-8")
 SOURCE = Path(wire.__file__).read_text(encoding="utf-8")
 KINDS = {
     name: value

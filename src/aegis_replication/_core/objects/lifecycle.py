@@ -1,4 +1,4 @@
-"""The replicated records of deletion and garbage collection. docs/objects.md describes the protocol."""
+"""The replicated records of deletion and garbage collection. docs/how-to/objects.md describes the protocol."""
 
 from typing import Annotated, Final, TypeAlias
 

@@ -1,4 +1,4 @@
-"""The requests of clients about objects, and their answers. docs/wire.md lists them."""
+"""The requests of clients about objects, and their answers. docs/internals/wire.md lists them."""
 
 from typing import Any, Final, Literal, TypeAlias
 

@@ -1,6 +1,7 @@
 """Messages as bytes: the handshake, and the packets of peers and clients, with their limits. No sockets here.
 
-A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind and body. docs/wire.md draws all of it.
+A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind and body.
+docs/internals/wire.md describes the format.
 """
 
 from collections.abc import Callable

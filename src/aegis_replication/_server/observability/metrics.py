@@ -1,4 +1,4 @@
-"""All metrics of a node: name, kind, labels and meaning. docs/metrics.md lists them, and their names never change.
+"""All metrics of a node: name, kind, labels and meaning. See docs/reference/metrics.md. Names never change.
 
 The meaning is that of etcd's metrics of the same name, where it has one (`etcd_server_*`, `etcd_disk_wal_fsync_*`).
 """
@@ -123,4 +123,4 @@ METRICS: Final = (
     _gauge("tls_plain_connections", "accepted connections without TLS now: clients, peers", "door"),
     _counter("http_requests", "answers of the port for HTTP, by path and status", "path", "code"),
 )
-"""In the order of docs/metrics.md."""
+"""In the order of docs/reference/metrics.md."""

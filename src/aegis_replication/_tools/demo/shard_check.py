@@ -43,7 +43,7 @@ class NodeChanges(msgspec.Struct, frozen=True):
 
 
 class ShardMetrics(msgspec.Struct):
-    """The metrics of a sharded check. The names are the report's keys; docs/commands.md defines them."""
+    """The metrics of a sharded check. The names are the report's keys; docs/reference/commands.md defines them."""
 
     shards: int = 0
     replicas_per_node: tuple[int, ...] = ()

@@ -1,1 +1,1 @@
-"""The disk store: the rows of all groups of a node in one embedded engine. See docs/disk-store.md."""
+"""The disk store: the rows of all groups of a node in one embedded engine. See docs/how-to/disk-store.md."""

@@ -63,4 +63,4 @@ def _read_varint(message: bytes, position: int) -> tuple[int, int]:
 
 def _malformed() -> ProtocolError:
     """Return the error for a message that can't be read."""
-    return ProtocolError("a gRPC message is not the protobuf that this method takes: see the service in docs/wire.md")
+    return ProtocolError("a gRPC message is not the protobuf that this method takes: see docs/internals/wire.md")

@@ -526,7 +526,7 @@ async def test_a_call_that_began_before_restart_after_does_not_join_the_new_atte
 
 @pytest.mark.parametrize("example", [0, 1])
 async def test_the_examples_of_the_manual_do_not_oversell(example: int) -> None:
-    page = (Path(__file__).parents[4] / "docs/transactions.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs/how-to/transactions.md").read_text(encoding="utf-8")
     source = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[example]
     sold_out = re.sub(r'"\d+"\)', '"0")', source).replace("Cluster(3)", "Cluster(1)").replace("range(20)", "range(1)")
     code = compile(sold_out, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
