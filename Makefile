@@ -153,6 +153,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
+	$(LOCK) $(LOCK_ARGS) --group docs -c requirements/dev.txt -o requirements/docs.txt
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -o requirements/postgres.txt
 
