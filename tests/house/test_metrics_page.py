@@ -22,7 +22,7 @@ def test_expressions_on_the_page_name_metrics_that_are_there() -> None:
         f"{each.name}_{end}" for each in METRICS if each.kind == "histogram" for end in ("bucket", "sum", "count")
     }
 
-    named = set(re.findall(r"\baegis_\w+", PAGE.partition("## Worth a look")[2]))
+    named = set(re.findall(r"\baegis_\w+", PAGE.partition("## Example queries")[2]))
 
     assert len(named) > 3
     assert not named - series
