@@ -43,14 +43,16 @@ def add_user(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Define a user, and print its token. The first user must be an admin; from then on only users are admitted.
+    """Add a user and print the user's token.
+
+    The first user must be an admin. Once a user exists, the cluster requires authentication.
 
     Parameters
     ----------
     user
-        The user's name. A client certificate with this name counts as this user, too.
+        The name of the user. A client certificate with this name also authenticates as this user.
     role
-        The user's first role.
+        The user's initial role.
     prefix
         Limit the role to keys with this prefix. Default: all keys.
     no_token
@@ -81,12 +83,12 @@ def list_users(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 
 @users.command(name="remove", help_epilogue=examples("aegis auth user remove shop"))
 def remove_user(user: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Remove a user. Its tokens and certificates are refused, also on open connections.
+    """Remove a user. The user's tokens and certificates are rejected from then on, even on open connections.
 
     Parameters
     ----------
     user
-        The user's name.
+        The name of the user.
     """
     _call(target, lambda db: db.remove_user(user))
     _print_done(f"user {user} is removed", {"user": user}, format)
@@ -94,12 +96,12 @@ def remove_user(user: str, /, *, target: Target = TARGET, format: Format = FORMA
 
 @tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN))
 def add_token(user: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Give a user one more token, and print it.
+    """Create an additional token for a user and print it.
 
     Parameters
     ----------
     user
-        The user's name.
+        The name of the user.
     """
     _print_token(f"user {user} has one more token", user, _call(target, lambda db: db.add_token(user)), format)
 
@@ -113,14 +115,14 @@ def list_tokens(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 
 @tokens.command(name="revoke", help_epilogue=examples("aegis auth token revoke shop 3f9a1c0b77e2"))
 def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Revoke a token, including on open connections.
+    """Revoke a token. It is rejected from then on, even on open connections.
 
     Parameters
     ----------
     user
-        The user's name.
+        The name of the user.
     id
-        As `aegis auth token list` prints it; not the token itself.
+        The token id, as shown by `aegis auth token list`. This is not the token itself.
     """
     _call(target, lambda db: db.revoke_token(user, id))
     _print_done(f"token {id} of {user} is revoked", {"user": user, "token_id": id}, format)
@@ -135,10 +137,10 @@ def grant_role(
     Parameters
     ----------
     user
-        The user's name.
+        The name of the user.
     role
-        Each role includes the preceding ones. An admin grants roles within its prefix; without one, it may do
-        everything.
+        The role to grant. write includes read, and admin includes write. An admin with a prefix can grant roles within
+        that prefix; an admin without a prefix has full access.
     prefix
         Limit the role to keys with this prefix. Default: all keys.
     """
@@ -158,16 +160,16 @@ def list_roles(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 def revoke_role(
     user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
 ) -> None:
-    """Revoke a user's role, including on open connections.
+    """Revoke a user's role. The change also applies to open connections.
 
     Parameters
     ----------
     user
-        The user's name.
+        The name of the user.
     role
-        As it was granted.
+        The role to revoke.
     prefix
-        As it was granted.
+        The prefix with which the role was granted. Default: all keys.
     """
     revoked = Role(role, os.fsencode(prefix))
     _call(target, lambda db: db.revoke_role(user, role, prefix=revoked.prefix))
@@ -176,7 +178,7 @@ def revoke_role(
 
 @app.command(help_epilogue=examples("aegis auth disable --yes"))
 def disable(*, yes: Flag = False, target: Target = TARGET) -> None:
-    """Remove all users, so that everybody may do everything again.
+    """Remove all users. This disables authentication and gives every client full access.
 
     Parameters
     ----------

@@ -50,9 +50,9 @@ def backup(
 ) -> None:
     """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
-    The leader saves a snapshot, which this command downloads while the cluster keeps running. FILE appears
-    when it is complete and verified. With shards, writes wait for about one commit while all states are frozen.
-    A backup holds keys, replicated classes, CRDT objects, leases and users.
+    The leader saves a snapshot, which this command downloads while the cluster keeps running. FILE is created only when
+    the backup is complete and verified. In a sharded cluster, writes pause for about one commit so that all shards are
+    captured at the same moment. A backup contains keys, replicated classes, CRDT objects, leases and users.
 
     Parameters
     ----------
@@ -61,7 +61,7 @@ def backup(
     force
         Overwrite an existing file.
     within
-        Timeout for the whole backup, in seconds.
+        The timeout for the whole backup, in seconds.
     """
 
     def size_bytes() -> int:
@@ -105,23 +105,23 @@ def restore(
 ) -> None:
     """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
 
-    Existing data is never overwritten. All data, users and client sessions are restored; members are not.
+    Existing data is never overwritten. Data, users and client sessions are restored, but the membership is not.
 
     Parameters
     ----------
     file
-        A backup made by `aegis backup`.
+        A backup file written by `aegis backup`.
     data
-        The first node's data directory: empty or nonexistent.
+        The data directory of the first node. It must be empty or not exist.
     name
-        The first node's name.
+        The name of the first node.
     cluster
-        The new cluster's name.
+        The name of the new cluster.
     nodes
-        Spread the shards of the backup over these initial voters, such as r1,r2,r3,r4: give the same command for each
-        of them, with its own --name and --data. Without it, the first node holds all shards until others join.
+        Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
+        each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
     same_cluster
-        Allow the name of the backed-up cluster. All its nodes must be permanently gone.
+        Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
     """
     if file.is_dir():
         raise InvalidArgument(f"{file} is a directory: name a file that `aegis backup` made")

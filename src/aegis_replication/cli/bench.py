@@ -97,63 +97,63 @@ def kv(
     allow_memory: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> int:
-    """Load a cluster from one process that speaks the wire protocol itself, in a closed loop.
+    """Measure throughput and latency under closed-loop load from one process.
 
-    Every write is on the disks of a majority before it is answered, and the last acknowledged value of every key is
-    read back at the end. CPU seconds are those of all local nodes together. resident_bytes is the memory of the
-    largest one at the end.
+    Every write is durable on a majority before it is acknowledged, and the last acknowledged value of every key is read
+    back at the end. CPU seconds are the total of all local nodes. resident_bytes is the memory of the largest node at
+    the end of the run.
 
     Parameters
     ----------
     local
-        The number of local nodes to start. Default: 3, unless --endpoints names a cluster.
+        The number of local nodes to start. Default: 3, or none with --endpoints.
     endpoints
-        The cluster to load: host:port of all its nodes, separated by commas. AEGIS_ENDPOINTS is not read here, because
-        the load overwrites keys.
+        Run against an existing cluster: the comma-separated HOST:PORT of all its nodes. AEGIS_ENDPOINTS is ignored,
+        because the benchmark overwrites keys.
     shards
-        Give the local nodes this many shards. Each client writes to all of them.
+        The number of shards of the local cluster. Each client writes to all shards. Default: no sharding.
     clients
-        Clients, each with a connection to each leader and one request (or --pipeline of them) in flight.
+        The number of clients. Each has one connection to each leader.
     pipeline
-        Requests in flight per client.
+        The number of requests in flight per client.
     value_bytes
-        Size of each value.
+        The size of each value in bytes.
     keys
         The number of distinct keys.
     seconds
-        Measured time, after the warm-up.
+        The duration of the measurement in seconds, not counting the warm-up.
     warmup_seconds
-        Warm-up time, which is not measured.
+        The duration of the warm-up in seconds.
     reads
-        Linearizable reads instead of durable writes.
+        Measure linearizable reads instead of durable writes.
     lease
         Enable lease reads on the local nodes.
     api
-        Through the client library (one client, --clients tasks) instead of the bare protocol.
+        Use the client library (one client with --clients tasks) instead of the raw wire protocol.
     transport
         The transport between nodes and clients.
     store
-        Where the local nodes keep their keys and values.
+        Whether the local nodes keep keys and values in memory or on disk.
     tls
         Require TLS, with generated certificates.
     tls_cert
         With --endpoints: connect with TLS and present this certificate.
     tls_key
-        The private key. Default: the .key file beside --tls-cert.
+        The private key file. Default: the --tls-cert path with the extension .key.
     tls_ca
-        The trusted authorities. Default: ca.crt beside --tls-cert.
+        The file of trusted CA certificates. Default: ca.crt in the directory of --tls-cert.
     token_file
-        With --endpoints: a file with an admin's token. Default: the token in AEGIS_TOKEN.
+        With --endpoints: a file that contains an admin token. Default: the token in AEGIS_TOKEN.
     insecure
-        Send the token to other machines without TLS.
+        Allow sending the token to a non-loopback address without TLS.
     idle_connections
         The number of additional idle connections to the leader.
     slow_connections
-        The number of additional connections that send two bytes a second, and reconnect when closed.
+        The number of additional connections that send two bytes per second and reconnect when they are closed.
     loop
-        The nodes' event loop.
+        The event loop of the local nodes. auto uses uvloop if it is installed.
     data
-        Where the local nodes' directories are created for the run. Default: the system's temporary directory.
+        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     allow_memory
         Allow a data directory on an in-memory file system, which is not durable.
     """
@@ -217,34 +217,35 @@ def failover(
 ) -> int:
     """Fail the leader under a steady write load, and measure the time to the next acknowledged write.
 
-    Election timeouts are 150 to 300 ms. What counts is the first write that began after the fault, as a client of the
-    library sees it. After each round the node comes back, and the next begins when all have caught up.
+    Election timeouts are 150 to 300 ms. A round is timed until the client library sees the acknowledgement of the first
+    write that started after the fault. The failed node then rejoins, and the next round starts when all nodes have
+    caught up.
 
     Parameters
     ----------
     local
         The number of local nodes to start.
     shards
-        Give them this many shards. A round then lasts until every shard has acknowledged a write.
+        The number of shards. A round then lasts until every shard has acknowledged a write. Default: no sharding.
     rounds
         The number of failovers.
     how
-        kill: SIGKILL. stop: SIGSTOP, so its connections stay open. blackhole: its links to the other nodes carry
-        nothing any more, and it still serves its clients until it notices.
+        How the leader fails. kill: SIGKILL. stop: SIGSTOP, which leaves its connections open. blackhole: its traffic to
+        other nodes is dropped, while clients can still reach it.
     clients
-        Connections that write.
+        The number of connections that write.
     seed
         The random seed for the timing of faults.
     transport
         The transport between nodes and clients.
     store
-        Where the local nodes keep their keys and values.
+        Whether the local nodes keep keys and values in memory or on disk.
     tls
         Require TLS, with generated certificates.
     loop
-        The nodes' event loop.
+        The event loop of the local nodes. auto uses uvloop if it is installed.
     data
-        Where the nodes' directories are created for the run. Default: the system's temporary directory.
+        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     """
     bench = FailoverBench(
         local=local,
@@ -280,28 +281,28 @@ def shards(
     data: Path | None = None,
     format: Format = FORMAT,
 ) -> int:
-    """Start a sharded cluster, and measure the processor time and the memory that it costs each node.
+    """Start a sharded cluster and measure the CPU time and memory that each node uses.
 
-    cpu_percent is the share of one core that a node uses, as the mean over all nodes.
+    cpu_percent is the percentage of one core that a node uses, averaged over all nodes.
 
     Parameters
     ----------
     groups
-        How many shards. Each has three replicas.
+        The number of shards. Each shard has three replicas.
     idle
         Send no requests. Otherwise 64 clients write, as in `aegis bench kv`.
     local
         The number of local nodes to start.
     seconds
-        Measured time, after the warm-up.
+        The duration of the measurement in seconds, not counting the warm-up.
     warmup_seconds
-        Warm-up time, which is not measured.
+        The duration of the warm-up in seconds.
     tls
         Require TLS, with generated certificates.
     loop
-        The nodes' event loop.
+        The event loop of the local nodes. auto uses uvloop if it is installed.
     data
-        Where the nodes' directories are created for the run. Default: the system's temporary directory.
+        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     """
     bench = KvBench(
         local=local, shards=groups, tls=tls, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data

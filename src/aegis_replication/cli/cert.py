@@ -20,14 +20,19 @@ app = App(
 )
 
 _DIRECTORY = Path("certs")
-Directory = Annotated[Path, Parameter(name="--dir", help="The directory of the authority and its certificates.")]
+Directory = Annotated[
+    Path, Parameter(name="--dir", help="The directory that holds the CA and the certificates it issues.")
+]
 Days = Annotated[int, Parameter(help="The validity period in days.")]
-Renew = Annotated[bool, Parameter(negative=(), help="Replace a certificate and key that exist.")]
+Renew = Annotated[bool, Parameter(negative=(), help="Replace an existing certificate and key.")]
 
 
 @app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
 def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
-    """Create a cluster's certificate authority: ca.crt, which nodes and clients trust, and the signing key ca.key."""
+    """Create the certificate authority (CA) of a cluster.
+
+    This writes ca.crt, which nodes and clients trust, and the signing key ca.key.
+    """
     from aegis_replication.transport.certificates import Authority
 
     made = Authority.create(directory, days=days).own
@@ -44,15 +49,15 @@ def node(
     renew: Renew = False,
     format: Format = FORMAT,
 ) -> None:
-    """Create NAME.crt and NAME.key for each node. A node needs these two and ca.crt.
+    """Create NAME.crt and NAME.key for each node. A node needs these two files and ca.crt.
 
     Parameters
     ----------
     names
-        The nodes' names, as in `aegis node start --name`.
+        The node names, as given to `aegis node start --name`.
     hosts
-        Host names and IP addresses beside loopback, separated by commas. Only HTTPS clients, such as Prometheus, check
-        them. --renew keeps the former ones unless this is given.
+        Comma-separated host names and IP addresses to include in addition to loopback. Only HTTPS clients, such as
+        Prometheus, verify them. If this option is omitted, --renew keeps the existing names.
     """
     listed = [host.strip() for host in hosts.split(",") if host.strip()]
     _print(_issue("node", names, directory, days, renew=renew, hosts=listed), format)
@@ -62,12 +67,12 @@ def node(
 def client(
     *names: str, directory: Directory = _DIRECTORY, days: Days = 365, renew: Renew = False, format: Format = FORMAT
 ) -> None:
-    """Create NAME.crt and NAME.key for each client. A client needs these two and ca.crt.
+    """Create NAME.crt and NAME.key for each client. A client needs these two files and ca.crt.
 
     Parameters
     ----------
     names
-        The users' names.
+        The user names.
     """
     _print(_issue("client", names, directory, days, renew=renew), format)
 

@@ -30,12 +30,12 @@ app.command("aegis_replication.cli.recover:app", name="recover", help="Recover f
 def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Transfer leadership to NODE, or to the best candidate. Writes pause briefly, and none is lost.
 
-    If NODE is already the leader, nothing changes. A learner or an unreachable node is refused.
+    If NODE is already the leader, nothing changes. NODE must be a reachable voter.
 
     Parameters
     ----------
     node
-        The new leader.
+        The name of the new leader. Default: the best candidate.
     """
 
     async def main() -> NodeId:
@@ -52,15 +52,15 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
 
 @app.command(help_epilogue=examples("aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json"))
 def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Turn lease reads on or off, or show the setting. With a lease, the leader reads without asking a majority.
+    """Show whether lease reads are enabled, or turn them on or off.
 
-    Lease reads are faster but depend on clocks: if a node's clock runs more than 10 % fast or slow, a read may be
-    stale. Failover also takes longer. See docs/guarantees.md.
+    While a leader holds a lease, it serves reads without contacting a majority. Lease reads are faster but depend on
+    clocks: if a node's clock runs more than 10% fast or slow, a read may be stale. Failover also takes longer.
 
     Parameters
     ----------
     switch
-        on or off.
+        The new setting. Default: show the current setting.
     """
 
     async def main() -> int:
@@ -88,16 +88,16 @@ def settings(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Print or change the replicated settings. Nodes and connected clients follow without a restart.
+    """Show or change the cluster-wide settings. Nodes and connected clients apply changes without a restart.
 
-    A node that was started with an explicit setting keeps it, and `aegis status` names that node.
+    A node that was started with an explicit value for a setting keeps that value. `aegis status` lists such nodes.
 
     Parameters
     ----------
     consistency_level
-        The level of reads and writes that name none.
+        The default consistency level of reads and writes.
     value_bytes
-        The size limit of new values, 1KiB to 8MiB. The request size limit follows from it.
+        The maximum size of new values, from 1KiB to 8MiB. The request size limit is derived from it.
     """
     size = None
     if value_bytes is not None and (size := parse_size(value_bytes)) is None:

@@ -18,5 +18,11 @@ app = App(
 
 @app.default
 def completion(shell: Literal["bash", "zsh", "fish"], /) -> None:
-    """Print the script that completes `aegis` in SHELL."""
+    """Print a script that enables tab completion of `aegis` in SHELL.
+
+    Parameters
+    ----------
+    shell
+        The shell to generate the script for.
+    """
     print_bytes(make_app().generate_completion(shell=shell).encode())

@@ -43,7 +43,7 @@ def show(
     Parameters
     ----------
     file
-        A configuration file (TOML).
+        The path of a TOML configuration file.
     origin
         Show the source of each value.
     """
@@ -61,15 +61,15 @@ def show(
 
 @app.command(help_epilogue=examples("aegis config check aegis.toml"))
 def check(file: File = None, /) -> None:
-    """Check whether a node would start with FILE. If not, print the reason and exit with code 2.
+    """Check whether a node can start with FILE. If it cannot, print the reason and exit with code 2.
 
-    Certificates, token files and the identity of the data directory are checked too. Ports are not, so the node may
-    be running.
+    Certificates, token files and the identity of the data directory are also checked. Ports are not checked, so the
+    node may be running.
 
     Parameters
     ----------
     file
-        A configuration file (TOML).
+        The path of a TOML configuration file.
     """
     if file is None:
         raise ConfigError("no configuration file: name one, or set AEGIS_CONFIG")

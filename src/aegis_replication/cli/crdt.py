@@ -24,7 +24,7 @@ from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, W
 
 app = App(
     name="crdt",
-    help="Counters, sets and other CRDTs that any node can update without a quorum.",
+    help="Use counters, sets and other CRDTs, which any node can update without a quorum.",
     help_epilogue=examples(
         "aegis crdt inc visits", "aegis crdt add cart tea", "aegis crdt get cart", "aegis crdt show"
     ),
@@ -40,19 +40,25 @@ class Choice:
     """The object's type, such as GCounter or LWWMap. Default: its existing type."""
 
     consistency: Level = "one"
-    """How many nodes take part."""
+    """The number of nodes that take part in the request: one node, a majority (quorum), or all nodes."""
 
     node: str | None = None
-    """The name of the node to ask. Default: the first endpoint that responds."""
+    """The name of the node that serves the request. Default: the first endpoint that responds."""
 
 
 CHOICE = Choice()
-AsJson = Annotated[bool, Parameter(negative=(), help="Read elements and values as JSON, not as text.")]
+AsJson = Annotated[bool, Parameter(negative=(), help="Parse elements and values as JSON instead of text.")]
 
 
 @app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
 def get(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """Print the value of an object. Without --type, the exit code is 4 if there is none of this name."""
+    """Print the value of an object. Without --type, exit with code 4 if the object doesn't exist.
+
+    Parameters
+    ----------
+    name
+        The name of the object.
+    """
 
     async def read() -> dict[str, Any]:
         async with options.connect() as db:
@@ -65,7 +71,15 @@ def get(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIEN
 
 @app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
 def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """Increment or decrement a counter, and print its value. A new counter is a PNCounter."""
+    """Increment or decrement a counter and print its value. The default type of a new counter is PNCounter.
+
+    Parameters
+    ----------
+    name
+        The name of the counter.
+    by
+        The amount to add. A negative amount decrements the counter.
+    """
     _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, options)
 
 
@@ -79,7 +93,15 @@ def add(
     choice: Choice = CHOICE,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Add an element to a set, or append to a List or Text. A new object is an ORSet."""
+    """Add an element to a set, or append it to a List or Text. The default type of a new object is ORSet.
+
+    Parameters
+    ----------
+    name
+        The name of the object.
+    element
+        The element to add.
+    """
     value = _parsed(element, json)
     _change(name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, options)
 
@@ -94,7 +116,15 @@ def remove(
     choice: Choice = CHOICE,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Remove an element from a set, or a key from a map."""
+    """Remove an element from a set, or a key from a map.
+
+    Parameters
+    ----------
+    name
+        The name of the object.
+    element
+        The element or key to remove.
+    """
     _change(name, "", lambda _: ("remove", _parsed(element, json)), choice, options)
 
 
@@ -111,12 +141,16 @@ def set_(
     choice: Choice = CHOICE,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Set a register, or a flag to true or false. A new object is an LWWRegister.
+    """Set a register, a flag or a key of a map. The default type of a new object is LWWRegister.
 
     Parameters
     ----------
+    name
+        The name of the object.
+    value
+        The new value. For a flag, true or false.
     key
-        Set this key of an LWWMap.
+        The key to set, if the object is an LWWMap.
     """
 
     def call(kind: str) -> tuple[Any, ...]:
@@ -134,7 +168,15 @@ def set_(
 
 @app.command(help_epilogue=examples("aegis crdt delete cart", "aegis crdt delete visits --consistency all"))
 def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """Delete an object; concurrent updates survive. Without --type, the exit code is 4 if there is no such object."""
+    """Delete an object. Concurrent updates survive the deletion.
+
+    Without --type, the exit code is 4 if the object doesn't exist.
+
+    Parameters
+    ----------
+    name
+        The name of the object.
+    """
 
     async def main() -> dict[str, Any]:
         async with options.connect() as db:
@@ -149,12 +191,14 @@ def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CL
 
 @app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
 def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """List the objects of a node; with a name, print that object's value and digest on each node.
+    """List the objects on a node, or print the value and digest of the object NAME on each node.
 
     Parameters
     ----------
+    name
+        The name of an object. Default: list all objects.
     prefix
-        List only the objects whose names begin with this.
+        List only objects whose names have this prefix.
     """
     rows = run(_list(options, prefix) if name is None else _compare(options, name))
     if options.output == "table" and name is not None:
@@ -179,12 +223,14 @@ def export(
 
     Parameters
     ----------
+    file
+        The output file.
     force
         Overwrite an existing file.
     consistency
-        How many nodes' changes the export must include.
+        The number of nodes whose changes the export must include: one node, a majority (quorum), or all nodes.
     node
-        The name of the node to ask.
+        The name of the node that serves the request. Default: the first endpoint that responds.
     """
 
     async def fetch() -> bytes:
@@ -205,10 +251,13 @@ def import_(
 
     Parameters
     ----------
+    file
+        A file written by `aegis crdt export`.
     consistency
-        How many nodes must have them before the command ends.
+        The number of nodes that must have the objects before the command returns: one node, a majority (quorum), or all
+        nodes.
     node
-        The name of the node to ask.
+        The name of the node that serves the request. Default: the first endpoint that responds.
     """
     with file.open("rb") as source:
         if source.read(len(MAGIC)) != MAGIC:

@@ -44,25 +44,29 @@ def etcd(
 ) -> None:
     """Serve the etcd v3 API, as gRPC and JSON, for a cluster without shards.
 
-    The gateway keeps no state and has no rights of its own. If the cluster has users, a caller's password is its token.
-    The --tls options secure the connections to the nodes, and the --listen options those from etcd clients.
+    The gateway is stateless and has no permissions of its own. If the cluster has users, an etcd client sends its token
+    as the password. The --tls-* options secure the connections to the nodes, and the --listen-* options secure the
+    connections from etcd clients.
 
     Parameters
     ----------
     listen
-        Where etcd clients connect. An address beyond loopback needs --listen-cert or --insecure.
+        The listen address for etcd clients, as HOST:PORT. A non-loopback address requires --listen-cert or --insecure.
     advertise
-        The member list: this gateway's host:port, then those of the others, separated by commas. Default: --listen.
+        The member list reported to etcd clients: the comma-separated HOST:PORT of all gateways, this one first.
+        Default: --listen.
     listen_cert
         Require TLS, and present this server certificate.
     listen_key
-        The private key. Default: the .key file beside --listen-cert.
+        The private key file of the server certificate. Default: the --listen-cert path with the extension .key.
     listen_ca
-        The authorities of callers' certificates. Default: ca.crt beside --listen-cert.
+        The file of CA certificates that client certificates are verified against. Default: ca.crt in the directory of
+        --listen-cert.
     listen_client_cert
-        Whether callers need a certificate.
+        Whether etcd clients must present a certificate.
     cert_tokens
-        A directory of files NAME.token. A caller whose certificate has the common name NAME acts with that token.
+        A directory of files named NAME.token. A client whose certificate has the common name NAME is authenticated with
+        that token.
     """
     require_etcd_extra()
     from aegis_replication._gateway.security import read_certificate_tokens

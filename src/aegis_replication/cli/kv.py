@@ -44,8 +44,8 @@ WriteLevel = Literal["quorum", "all"] | None
 WriteConsistency = Annotated[
     WriteLevel,
     Parameter(
-        help="quorum: wait until a majority has the write on disk. all: also wait until it is visible on every voter. "
-        "Default: the cluster's setting."
+        help="The consistency level. quorum: wait until the write is durable on a majority. all: also wait "
+        "until it is visible on every voter. Default: the cluster's setting."
     ),
 ]
 File = Annotated[Path | None, Parameter(allow_leading_hyphen=True)]  # "-" is standard input
@@ -70,20 +70,20 @@ def put(
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Set KEY to VALUE; when it returns, the write is on the disks of a majority.
+    """Set KEY to VALUE. When the command succeeds, the write is durable on a majority.
 
     Parameters
     ----------
     key
-        The key; created if it doesn't exist.
+        The key. It is created if it doesn't exist.
     value
         The new value.
     file
-        Take the value from this file instead (- for standard input), byte for byte.
+        Read the value from this file instead of VALUE, byte for byte. Use - for standard input.
     ttl
-        Delete the key after this many seconds.
+        Delete the key after this many seconds. Default: the key doesn't expire.
     lease
-        Delete the key when the lease with this id ends.
+        Delete the key when the lease with this id expires or is revoked.
     """
     id = None if lease is None else lease_id(lease)
     new = _value(value, file)
@@ -116,10 +116,11 @@ def get(
     Parameters
     ----------
     key
-        The key.
+        The key to read.
     consistency
-        one: a possibly stale read from any node that has caught up, even without a majority. quorum: a linearizable
-        read. all: as quorum, once the result is visible on every voter. Default: the cluster's setting.
+        The consistency level. one: a possibly stale read from any node that has caught up, even without a majority.
+        quorum: a linearizable read. all: a linearizable read that also waits until the result is visible on every
+        voter. Default: the cluster's setting.
     replica
         Which node serves the read: the leader, or any node after it has obtained the leader's read index.
     max_staleness
@@ -147,14 +148,14 @@ def delete(
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
-    """Remove KEY, or all keys with a prefix; exit code 4 when there is no such key.
+    """Delete KEY, or all keys with a prefix. If no key matches, the exit code is 4.
 
     Parameters
     ----------
     key
-        The key.
+        The key to delete.
     prefix
-        Remove all keys that begin with this. In a sharded cluster, each shard does so separately.
+        Delete all keys with this prefix. In a sharded cluster, each shard deletes its keys separately.
     """
     if key is None and prefix is not None:
         return _delete_prefix(prefix, consistency, options)
@@ -171,7 +172,7 @@ def delete(
     help_epilogue=examples(
         "aegis kv cas counter 2 --expect 1",
         "aegis kv cas config new --expect-version 17",
-        "aegis kv cas owner me --absent          # only if the key isn't there",
+        "aegis kv cas owner me --absent          # only if the key doesn't exist",
     )
 )
 def cas(
@@ -191,17 +192,17 @@ def cas(
     Parameters
     ----------
     key
-        The key.
+        The key to set.
     value
         The new value.
     expect
         The expected value.
     expect_version
-        The expected version, as `kv get -o json` shows it.
+        The expected version, as shown by `aegis kv get -o json`.
     absent
-        Require that the key doesn't exist; the same as --expect-version 0.
+        Require that the key doesn't exist. Equivalent to --expect-version 0.
     file
-        Take the new value from this file instead (- for standard input).
+        Read the new value from this file instead of VALUE. Use - for standard input.
     """
     if absent:
         if expect is not None or expect_version:
@@ -239,9 +240,9 @@ def incr(
     Parameters
     ----------
     key
-        The key.
+        The key to increment.
     by
-        How much to add.
+        The amount to add. A negative amount decrements the number.
     """
     total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
     with report(f"{key} is {total} now"):
@@ -277,19 +278,20 @@ def list_(
     Parameters
     ----------
     prefix
-        Only keys with this prefix.
+        Include only keys with this prefix. Default: all keys.
     start
-        Begin at this key.
+        The start of the key range, inclusive. Default: the first key.
     end
-        End before this key.
+        The end of the key range, exclusive. Default: no upper bound.
     after
-        Begin after this key, such as the last key of the previous page.
+        Start after this key, such as the last key of the previous page.
     limit
-        The maximum number of keys.
+        The maximum number of keys to list.
     keys_only
-        Leave the values out.
+        Omit the values.
     consistency
-        As for `aegis kv get`.
+        The consistency level. one: a possibly stale read. quorum: a linearizable read. all: a linearizable read that
+        also waits until the result is visible on every voter. Default: the cluster's setting.
     """
     if prefix and (start is not None or end is not None):
         raise InvalidArgument("PREFIX can't be combined with --start or --end")
@@ -317,16 +319,18 @@ def watch(
     since: str | None = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Print each change on a line until interrupted. If the history no longer has the next one, exit with code 5.
+    """Print changes to keys, one per line, until interrupted.
+
+    If the next change has already been compacted from the history, the exit code is 5.
 
     Parameters
     ----------
     prefix
-        Only keys with this prefix.
+        Include only keys with this prefix. Default: all keys.
     initial
         Print the existing keys first.
     since
-        Resume after the change with this cursor, as -o jsonl shows it.
+        Resume after the change with this cursor, as shown by -o jsonl.
     """
 
     async def follow(db: Client) -> None:

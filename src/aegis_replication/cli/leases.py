@@ -22,7 +22,9 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
 
 app = App(name="lease", help="Grant, renew, revoke and list leases.", help_epilogue=examples("aegis lease list"))
-history_app = App(name="history", help="Manage the history of changes.", help_epilogue=examples("aegis history show"))
+history_app = App(
+    name="history", help="Inspect, limit and compact the change history.", help_epilogue=examples("aegis history show")
+)
 
 
 @app.command(help_epilogue=examples("aegis lease grant --ttl 60"))
@@ -32,7 +34,7 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
     Parameters
     ----------
     ttl
-        Seconds until the lease expires unless it is renewed.
+        The time in seconds after which the lease expires unless it is renewed.
     """
     id, ttl_ms = requests.new_lease_id(), ttl_ms_of(ttl, LEASE_TTL_MS_MIN)
     _in_shards(options, lambda topology, shard: requests.grant(topology, shard, id, ttl_ms))
@@ -44,12 +46,12 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
 
 @app.command(help_epilogue=examples("aegis lease keep 1f0c5e7a9b3d2468"))
 def keep(id: str, /, *, target: Target = TARGET) -> None:
-    """Renew a lease until interrupted. If the lease has ended, the exit code is 5.
+    """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5.
 
     Parameters
     ----------
     id
-        The id that `aegis lease grant` printed.
+        The lease id, as printed by `aegis lease grant`.
     """
     number = lease_id(id)
 
@@ -68,12 +70,12 @@ def keep(id: str, /, *, target: Target = TARGET) -> None:
 
 @app.command(help_epilogue=examples("aegis lease revoke 1f0c5e7a9b3d2468"))
 def revoke(id: str, /, *, target: Target = TARGET) -> None:
-    """End a lease and delete its keys. If there is no such lease, the exit code is 4.
+    """Revoke a lease and delete its keys. If the lease doesn't exist, the exit code is 4.
 
     Parameters
     ----------
     id
-        The id of the lease.
+        The lease id, as printed by `aegis lease grant`.
     """
     number = lease_id(id)
     if not any(_in_shards(target, lambda topology, shard: requests.revoke(topology, number, [shard])).values()):
@@ -82,7 +84,7 @@ def revoke(id: str, /, *, target: Target = TARGET) -> None:
 
 @app.command(name="list", help_epilogue=examples("aegis lease list"))
 def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """List your leases with their remaining seconds. Admins see all leases."""
+    """List your leases with their remaining time in seconds. Admins see all leases."""
     rows: dict[int, dict[str, Any]] = {}
 
     async def read(topology: Topology, shard: Shard) -> None:
@@ -101,7 +103,10 @@ def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
 
 @history_app.command(help_epilogue=examples("aegis history show"))
 def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """Show the size and limits of each shard's history, which is complete above the revision `floor`."""
+    """Show the size and limits of each shard's change history.
+
+    The history contains every change after the revision in the column `floor`.
+    """
     rows = [
         {"shard": shard.id, "revision": report.header.revision, "floor": report.header.floor}
         | {name: getattr(report, name) for name in ("rows", "rows_max", "size_bytes", "bytes_max")}
@@ -112,14 +117,14 @@ def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
 
 @history_app.command(help_epilogue=examples("aegis history limit --rows 500000"))
 def limit(*, rows: int = 0, bytes: int = 0, target: Target = TARGET) -> None:
-    """Set the limits of each shard's history.
+    """Set the limits of each shard's change history.
 
     Parameters
     ----------
     rows
-        The maximum number of changes; 0 keeps the current limit.
+        The maximum number of changes to keep. 0 leaves the limit unchanged.
     bytes
-        Their maximum size; 0 keeps the current limit.
+        The maximum total size of the changes, in bytes. 0 leaves the limit unchanged.
     """
     if not (rows or bytes):
         raise InvalidArgument("no limit is given: give --rows or --bytes, above 0")
@@ -133,7 +138,7 @@ def compact(revision: int | None = None, /, *, target: Target = TARGET) -> None:
     Parameters
     ----------
     revision
-        The last revision to discard, in a cluster without shards. Default: the current one.
+        The last revision to discard. Only for a cluster without shards. Default: the current revision.
     """
 
     async def discard(topology: Topology, shard: Shard) -> None:

@@ -33,20 +33,23 @@ _KILL_SHARE: Final = 0.1
 def lock(
     name: str, /, *command: str, slots: int = 1, ttl: float = 10.0, wait: float | None = None, target: Target = TARGET
 ) -> int:
-    """Run COMMAND while holding the lock NAME, and return its exit code; 5 if the lock is not acquired or is lost.
+    """Run COMMAND while holding the lock NAME, and exit with the exit code of COMMAND.
+
+    If the lock is not acquired or is lost, the exit code is 5.
 
     Parameters
     ----------
     name
         The name of the lock.
     command
-        The program and its arguments, after --. It gets AEGIS_FENCING_TOKEN, and is stopped before the lock can expire.
+        The program and its arguments, after --. The program receives the fencing token in AEGIS_FENCING_TOKEN, and is
+        stopped before the lock can expire.
     slots
-        How many holders are admitted at a time.
+        The number of clients that can hold the lock at the same time.
     ttl
-        Seconds after which the lock of an unreachable holder expires.
+        The time in seconds after which the lock of an unreachable holder expires.
     wait
-        Seconds to wait for other holders; 0 tries once. Default: no limit.
+        The maximum time in seconds to wait for the lock. 0 tries once. Default: no limit.
     """
     if not command:
         raise InvalidArgument("no command is given: write  aegis lock NAME -- COMMAND")
@@ -68,18 +71,20 @@ def elect(
     ttl: float = 10.0,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
-    """Become the leader of NAME, print VALUE, and lead until interrupted. If the leadership is lost, exit with 5.
+    """Become the leader of the election NAME, print VALUE, and remain the leader until interrupted.
+
+    If leadership is lost, the exit code is 5.
 
     Parameters
     ----------
     name
         The name of the election.
     value
-        What observers see. Default: the host name and the process id.
+        The value that observers see. Default: the host name and the process id.
     observe
-        Don't campaign. Print each leader, and an empty line when there is none.
+        Observe instead of campaigning: print the value of each new leader, or an empty line when there is no leader.
     ttl
-        Seconds after which an unreachable leader is replaced.
+        The time in seconds after which an unreachable leader is replaced.
     """
     if observe and value is not None:
         raise InvalidArgument("--observe doesn't campaign: leave out VALUE")

@@ -18,17 +18,13 @@ from aegis_replication.cli.output import discard_stdout
 from aegis_replication.cli.usage import usage_text
 from aegis_replication.errors import AegisError, cure_of
 
-EPILOGUE = """\
-Examples:
-
-  aegis demo                 three nodes on this machine, to play with
-  aegis demo --check         kill the leader under load: nothing is lost
-  aegis kv put hello world   (where: --endpoints or AEGIS_ENDPOINTS)
-  aegis status
-
---help after a command shows its examples, --debug where an error comes from.
-Exit codes: 0 ok, 1 error, 2 usage, 3 unavailable, 4 not found, 5 conflict,
-6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."""
+EPILOGUE = (
+    "Examples:\n\n  aegis demo                 run three nodes on this machine\n  aegis demo --check         kill the "
+    "leader under load and check the data\n  aegis kv put hello world   write a key (see --endpoints, "
+    "AEGIS_ENDPOINTS)\n  aegis status               show the health of the cluster\n\nAdd --help to a command for its "
+    "options, or --debug for a traceback on error.\nExit codes: 0 ok, 1 error, 2 usage, 3 unavailable, 4 not found, 5 "
+    "conflict,\n6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."
+)
 
 TOO_MANY_FILES = "this process may not open more files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
 
@@ -37,8 +33,8 @@ _DEBUG = "--debug"
 # The modules are imported lazily, so that `aegis --help` and `aegis version` start quickly.
 _COMMANDS = {
     "demo": ("demo:app", "Run a local cluster, or check its durability (--check)."),
-    "node": ("node:app", "Run a node; list and change the members."),
-    "cluster": ("cluster:app", "Transfer leadership; configure lease reads; recover from a lost majority."),
+    "node": ("node:app", "Run a node; list and change the cluster's members."),
+    "cluster": ("cluster:app", "Change cluster settings, transfer leadership, or recover from a lost majority."),
     "shard": ("shard:app", "Inspect, move, split and rebalance shards."),
     "tx": ("tx:app", "Inspect and resolve cross-shard transactions."),
     "auth": ("auth:app", "Manage users, tokens and roles."),
@@ -46,20 +42,20 @@ _COMMANDS = {
     "lock": ("locks:app", "Run a command while holding a lock."),
     "elect": ("locks:elect_app", "Campaign in an election, or observe it."),
     "lease": ("leases:app", "Grant, renew, revoke and list leases."),
-    "history": ("leases:history_app", "Manage the history of changes."),
-    "crdt": ("crdt:app", "Counters, sets and other CRDTs that any node can update without a quorum."),
+    "history": ("leases:history_app", "Inspect, limit and compact the change history."),
+    "crdt": ("crdt:app", "Use counters, sets and other CRDTs, which any node can update without a quorum."),
     "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
-    "backup": ("backup:backup_app", "Write the state of a running cluster to a file."),
+    "backup": ("backup:backup_app", "Back up a running cluster to a file."),
     "restore": ("backup:restore_app", "Bootstrap a new cluster from a backup."),
     "gateway": ("gateway:app", "Serve the etcd v3 API for clients in other languages."),
     "status": ("status:app", "Show roles, replication lag, disk latency and health."),
     "bench": ("bench:app", "Measure durable writes and linearizable reads."),
-    "verify": ("verify:app", "Check node processes under injected faults, or a recorded history."),
-    "simulate": ("simulate:app", "Run the replicas on simulated time, network and disks, with faults."),
-    "replay": ("simulate:replay_app", "Run a recorded simulation again."),
+    "verify": ("verify:app", "Check the consistency of a local cluster under injected faults."),
+    "simulate": ("simulate:app", "Run a deterministic simulation of a cluster with faults."),
+    "replay": ("simulate:replay_app", "Replay a recorded simulation."),
     "snapshot": ("snapshot:app", "Inspect snapshots and backups."),
-    "wal": ("wal:app", "Inspect the log of a stopped node."),
+    "wal": ("wal:app", "Inspect the write-ahead log of a stopped node."),
     "ring": ("ring:app", "Plan key placement, without a cluster."),
     "cert": ("cert:app", "Create TLS certificates."),
     "config": ("config:app", "Show, check or create a configuration file."),
@@ -117,7 +113,7 @@ def make_app() -> Any:
 
     app = App(
         name="aegis",
-        help="Raft, durable logs and a replicated key-value store.",
+        help="Run and manage a replicated, sharded key-value store based on Raft.",
         help_format="plaintext",
         help_formatter=HelpText(),
         help_epilogue=EPILOGUE,

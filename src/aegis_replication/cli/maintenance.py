@@ -34,13 +34,13 @@ def drain(
 ) -> None:
     """Transfer all leadership away from NODE before maintenance. The node keeps its data.
 
-    With shards, it stays drained until `aegis node resume`, even across restarts. Without shards, leadership is
-    transferred once.
+    In a sharded cluster, the node stays drained until `aegis node resume`, even across restarts. In a cluster without
+    shards, leadership is transferred once, and the node may be elected again.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
     order = Order(
         SetNodeState(node_id(node), "draining"),
@@ -67,14 +67,15 @@ def drain(
 def decommission(
     node: str, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
 ) -> None:
-    """Move all replicas of NODE to other nodes, then remove it from the cluster. It may be dead.
+    """Move all replicas of NODE to other nodes, then remove NODE from the cluster. NODE may be down.
 
-    Until it is removed, `aegis node resume` cancels this. Without shards this is `aegis node remove`.
+    Until the node is removed, `aegis node resume` cancels the operation. In a cluster without shards, this command is
+    equivalent to `aegis node remove`.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
     order = Order(
         SetNodeState(node_id(node), "leaving"),
@@ -98,12 +99,13 @@ def decommission(
 def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Let a drained node lead again, or cancel its decommissioning.
 
-    It gets its share back by auto_rebalance, or else by `aegis shard rebalance`.
+    If auto_rebalance is on, replicas and leaders move back to the node automatically. Otherwise run `aegis shard
+    rebalance`.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
 
     async def with_shards(db: Client) -> None:

@@ -45,7 +45,7 @@ replace_app = _app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 
 @list_app.default
 def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """List the members with their roles and replication lag, as the leader sees them."""
+    """List the members with their roles and replication lag, as reported by the leader."""
     members = _with_client(target, lambda db, _: db.members())
     print_members(members, format)
     if members.pending:
@@ -66,10 +66,10 @@ def add(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Add a node: it gets the log as a learner, and becomes a voter once it has caught up.
+    """Add a node. It joins as a learner and becomes a voter once it has caught up.
 
-    Start it first, with an empty data directory:  aegis node start --name n4 --data ./n4 --join HOST:PORT
-    (which also requests the addition). This command is idempotent.
+    First start the node with an empty data directory: `aegis node start --name n4 --data ./n4 --join HOST:PORT`. The
+    --join option also requests the addition. This command is idempotent.
 
     Parameters
     ----------
@@ -78,7 +78,8 @@ def add(
     learner
         Keep the node as a learner, which replicates the log but doesn't vote.
     wait
-        Wait up to --timeout until the node is a voter. Either way, the change continues in the background.
+        Wait up to --timeout until the node is a voter. The change continues in the background if the command doesn't
+        wait or times out.
     """
     name, address = _named(node)
     members = _change(
@@ -95,12 +96,14 @@ def add(
 
 @remove_app.default
 def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Remove a member; then stop it. A leader transfers leadership first. Refused if no majority would remain.
+    """Remove a member from the cluster. Stop its process afterwards.
+
+    A leader transfers leadership first. The removal is refused if no majority would remain.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
     before = _with_client(target, lambda db, _: db.members())
     if before.find(node) is None:
@@ -115,42 +118,44 @@ def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
 
 @promote_app.default
 def promote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Make a learner a voter; refused while it lags (exit code 5).
+    """Promote a learner to a voter. If the learner has not caught up, the exit code is 5.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
     _done(_change(target, lambda db, _: db.promote(node)), node, format)
 
 
 @demote_app.default
 def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Make a voter a learner.
+    """Demote a voter to a learner.
 
     Parameters
     ----------
     node
-        The node's name.
+        The name of the node, as shown by `aegis node list`.
     """
     _done(_change(target, lambda db, _: db.demote(node)), node, format)
 
 
 @replace_app.default
 def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Replace a voter with a new node in one change, once the new node has caught up. The old one may be down.
+    """Replace a voter with a new node in one membership change, once the new node has caught up.
 
-    Start the new one first, with an empty data directory and --join. This command is idempotent.
+    First start the new node with an empty data directory and --join. The old node may be down. This command is
+    idempotent.
 
     Parameters
     ----------
     old
-        The voter to remove.
+        The name of the voter to remove.
     new
         The new node's name and peer address, such as n4=10.0.0.4:7481.
     wait
-        Wait up to --timeout for completion. Either way, the change continues in the background.
+        Wait up to --timeout for completion. The change continues in the background if the command doesn't wait or times
+        out.
     """
     name, address = _named(new)
     members = _change(

@@ -30,7 +30,7 @@ from aegis_replication.transport.kinds import TransportKind
 
 app = App(
     name="node",
-    help="Run a node; list and change the members.",
+    help="Run a node; list and change the cluster's members.",
     help_epilogue=examples(
         "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
         "aegis node list",
@@ -39,16 +39,16 @@ app = App(
 )
 for _name, _text in (
     ("list", "List the members with their roles and replication lag."),
-    ("add", "Add a node: a learner first, a voter once it has caught up."),
-    ("remove", "Remove a node from the members."),
-    ("promote", "Make a learner a voter."),
-    ("demote", "Make a voter a learner."),
-    ("replace", "Replace a voter with a new node, in one change."),
+    ("add", "Add a node, which becomes a voter once it has caught up."),
+    ("remove", "Remove a member from the cluster."),
+    ("promote", "Promote a learner to a voter."),
+    ("demote", "Demote a voter to a learner."),
+    ("replace", "Replace a voter with a new node in one membership change."),
 ):
     app.command(f"aegis_replication.cli.members:{_name}_app", name=_name, help=_text)
 for _name, _text in (
     ("drain", "Transfer leadership away from a node before maintenance."),
-    ("decommission", "Move a node's replicas to others, then remove it."),
+    ("decommission", "Move a node's replicas to other nodes, then remove the node."),
     ("resume", "Cancel a drain or decommission."),
 ):
     app.command(f"aegis_replication.cli.maintenance:{_name}_app", name=_name, help=_text)
@@ -104,79 +104,90 @@ def start(
     log_level: LogLevel | None = None,
     log_format: LogFormat | None = None,
 ) -> int:
-    """Run a node until SIGTERM or Ctrl-C; both leave everything acknowledged on disk.
+    """Run a node until it receives SIGTERM or Ctrl-C.
 
-    Flags override AEGIS_<SECTION>__<KEY> variables, which override the file; `aegis config show --origin` shows the
-    source of each value.
+    Flags override AEGIS_<SECTION>__<KEY> environment variables, which override the configuration file. `aegis config
+    show --origin` shows the source of each value.
 
     Parameters
     ----------
     name
-        This node's name, such as n1. Default: that of the data directory.
+        The name of this node. Default: the name stored in the data directory, or n1 for a new single node.
     data
-        The data directory; created if it doesn't exist. One process at a time.
+        The data directory. It is created if it doesn't exist, and only one process can use it at a time. Default:
+        aegis-data.
     listen
-        The listen address for clients.
+        The listen address for clients, as HOST:PORT. Default: 127.0.0.1:7480.
     peer_listen
-        The listen address for peers. Default: this node's entry in --peers, or the address of its last start.
+        The listen address for other nodes, as HOST:PORT. Default: this node's entry in --peers, the address of its
+        previous start, or 127.0.0.1:7481.
     advertise
-        The address advertised to clients. Default: --listen.
+        The address advertised to clients, as HOST:PORT. Default: --listen.
     peer_advertise
-        The address advertised to peers. Default: --peer-listen.
+        The address advertised to other nodes, as HOST:PORT. Default: this node's entry in --peers, or --peer-listen.
     peers
         Bootstrap a cluster with these voters, including this node: n1=HOST:PORT,n2=HOST:PORT,... The data directory
         stores them. Omit this option on later starts, so that a missing disk is detected.
     join
-        Instead of --peers: join the cluster at these client addresses, HOST:PORT,...
+        Join an existing cluster through these client addresses: HOST:PORT,... Can't be combined with --peers.
     shards
-        With --peers: spread the keys of the new cluster over this many shards. Give all initial voters the same number.
+        With --peers: the number of shards of the new cluster. Use the same number on all initial voters. Default: no
+        sharding.
     strategy
-        With --peers: shard the new cluster by a hash of each key, or by ranges of keys, beginning with one shard.
+        With --peers: how the new cluster assigns keys to shards. hash (the default) uses a hash of the key. range uses
+        key ranges and starts with one shard.
     machine
-        A StateMachine class to run beside the keys, as package.module:Class or path/to/file.py:Class. Repeat the option
-        for more classes, and give all nodes the same ones.
+        A StateMachine class to replicate in addition to the keys, as package.module:Class or path/to/file.py:Class.
+        Repeat the option for more classes, and use the same classes on all nodes.
     host
-        The machine that this node runs on. Default: its host name. Replicas of a shard are spread over hosts.
+        The host label of this node. The replicas of a shard are spread over different hosts. Default: the machine's
+        host name.
     zone
-        The rack or zone that this node stands in. Replicas of a shard are spread over zones.
+        The zone label of this node, such as a rack or availability zone. The replicas of a shard are spread over
+        different zones. Default: none.
     http
-        The listen address for probes and Prometheus, such as 127.0.0.1:7482. Default: disabled.
+        The HTTP listen address for health probes, metrics and status, such as 127.0.0.1:7482. Default: disabled.
     transport
-        The transport for peers and clients. Default: tcp. both: as grpc, and clients may speak TCP too.
+        The transport for nodes and clients. both uses gRPC and also accepts TCP clients. Default: tcp.
     store
-        Where keys and values are kept. Naming the other store converts the directory. Default: auto, which is the
-        store that the directory has, and memory for a new one.
+        Whether keys and values are kept in memory or on disk. If the data directory uses the other store, it is
+        converted. Default: auto, which keeps the store of an existing directory and uses memory for a new one.
     learner
-        With --join: stay a learner, which replicates the log but doesn't vote.
+        With --join: remain a learner, which replicates the log but doesn't vote.
     priority
-        Election priority. The caught-up node with the highest priority leads; 0: this node never leads.
+        The election priority, from 0 to 1000. The caught-up voter with the highest priority leads. A node with priority
+        0 leads only as a last resort. Default: 1.
     cluster
-        The cluster's name: nodes of another one are refused. Default: that of the data directory or of the cluster to
-        join; aegis for a new cluster.
+        The name of the cluster. Nodes of other clusters are rejected. Default: the name in the data directory or of the
+        cluster being joined, or aegis for a new cluster.
     config
-        A configuration file (TOML).
+        The path of a TOML configuration file.
     loop
-        The event loop; auto takes uvloop where it is installed.
+        The event loop. Default: auto, which uses uvloop if it is installed.
     tls
-        The TLS mode. Default with --tls-cert: require. prefer also accepts plaintext, for migrating a cluster to TLS.
+        The TLS mode. prefer also accepts plaintext connections, for migrating a cluster to TLS. Default: require with
+        --tls-cert, otherwise off.
     tls_cert
-        This node's certificate, such as certs/n1.crt from `aegis cert node n1`. Read again when it changes.
+        The certificate file of this node, such as certs/n1.crt from `aegis cert node n1`. It is reloaded when it
+        changes.
     tls_key
-        The private key. Default: the .key file beside --tls-cert.
+        The private key file. Default: the --tls-cert path with the extension .key.
     tls_ca
-        The trusted authorities. Default: ca.crt beside --tls-cert.
+        The file of trusted CA certificates. Default: ca.crt in the directory of --tls-cert.
     tls_client_cert
-        Whether clients must present a certificate; optional is for clusters whose users have tokens.
+        Whether clients must present a certificate. Use optional if users authenticate with tokens. Default: require.
     join_token_file
-        With --join and no certificate, if the cluster has users: a file with an admin's token.
+        With --join: a file that contains an admin token. Required if the cluster has users and this node has no
+        certificate.
     rescue_token_file
-        When all admins' tokens are lost: a file with a new token, which this node accepts as an admin's.
+        A file that contains a token which this node accepts as an admin token. Use it to regain access if all admin
+        tokens are lost.
     insecure
-        Allow non-loopback addresses even if TLS isn't required.
+        Allow non-loopback addresses without requiring TLS.
     log_level
-        The verbosity of the log on stderr; info is one line per change of state.
+        The minimum level of the messages logged to stderr. Default: info, which logs one line per state change.
     log_format
-        Plain text, or one structured JSON object per line.
+        The log format: plain text, or one JSON object per line. Default: text.
     """
     if not __debug__:
         raise ConfigError(

@@ -19,7 +19,7 @@ class Format:
     output: Annotated[
         Literal["table", "json", "jsonl"], Parameter(name=["--output", "-o"], env_var="AEGIS_OUTPUT", negative=())
     ] = "table"
-    """Output format: a table, one JSON value, or one JSON object per line."""
+    """The output format: a table, one JSON value, or one JSON object per line."""
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

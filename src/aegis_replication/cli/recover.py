@@ -19,7 +19,7 @@ from aegis_replication.storage.inspection import Inspection
 app = App(
     name="recover",
     help_epilogue=examples(
-        "aegis cluster recover ./n1 ./n2               # which of the survivors knows most?",
+        "aegis cluster recover ./n1 ./n2               # compare the logs of the survivors",
         "aegis cluster recover ./n2 --unsafe",
         "aegis cluster recover ./n1 ./n2 --unsafe      # with shards: all survivors together",
         "aegis node start --name n2 --data ./n2 --listen 127.0.0.1:7490 --peer-listen 127.0.0.1:7491",
@@ -35,24 +35,25 @@ Flag = Annotated[bool, Parameter(negative=())]
 def recover(
     *directories: Path, unsafe: Flag = False, abandon: str = "", yes: Flag = False, format: Format = FORMAT
 ) -> None:
-    """After the permanent loss of a majority, make one survivor the only voter. May lose acknowledged writes.
+    """Recover a cluster that has permanently lost its majority. Acknowledged writes may be lost.
 
-    Without --unsafe it changes nothing and shows each directory's log position: choose the one with the highest last
-    term, then index. The nodes must be stopped.
+    The surviving nodes must be stopped. Without --unsafe, the command changes nothing and shows the log position of
+    each directory. Choose the directory with the highest last term, then the highest last index. With --unsafe, that
+    node becomes the only voter.
 
-    With shards, name all survivors, also with --unsafe. They become the only nodes, and each shard continues from its
-    best copy among them.
+    For a sharded cluster, list all surviving directories, also with --unsafe. The survivors become the only nodes, and
+    each shard continues from its most up-to-date replica among them.
 
     Parameters
     ----------
     directories
-        Data directories of stopped nodes of one cluster; without shards, exactly one with --unsafe.
+        The data directories of stopped nodes of one cluster. For a cluster without shards, --unsafe takes exactly one.
     unsafe
         Perform the recovery.
     abandon
-        Shards that no survivor holds and that are to begin empty, such as 5,7.
+        The shards that have no surviving replica and are recreated empty, such as 5,7.
     yes
-        Skip the prompt for the node's name (with shards, the cluster's name).
+        Skip the confirmation prompt.
     """
     if directories and _is_sharded(directories[0]):
         if unsafe:

@@ -54,26 +54,26 @@ def plan(
     spread: Spread = "",
     format: Format = FORMAT,
 ) -> None:
-    """Show how evenly nodes share the keys and, with --add or --remove, what that change would copy.
+    """Show how evenly keys are distributed over nodes and, with --add or --remove, how much data would move.
 
     Parameters
     ----------
     specs
-        Node ids with optional labels and weights, as in n1@zone=eu@host=h7@weight=2.
+        The node ids, with optional labels and weights, such as n1@zone=eu@host=h7@weight=2.
     nodes
-        Instead: how many, named n1, n2, ..., or a comma-separated list of nodes.
+        An alternative to SPECS: a number of nodes, which are named n1, n2, ..., or a comma-separated list of nodes.
     add
-        A node that joins; may be repeated.
+        A node to add. Can be repeated.
     remove
-        The id of a node that leaves; may be repeated.
+        The id of a node to remove. Can be repeated.
     algorithm
-        How keys are placed.
+        The placement algorithm.
     vnodes
-        Virtual nodes per unit of weight, for ring and bounded_load.
+        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
-        Copies of each key, for what a change moves.
+        The number of replicas of each key, used to calculate the data that moves.
     spread
-        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
+        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
     before = _placement(algorithm, [*_nodes(specs), *_listed(nodes)], vnodes)
     if not before.nodes:
@@ -104,24 +104,25 @@ def diff(
     spread: Spread = "",
     format: Format = FORMAT,
 ) -> None:
-    """Show what must be copied between two sets of nodes, or between two algorithms.
+    """Show how much data moves between two sets of nodes, or between two placement algorithms.
 
     Parameters
     ----------
     before
-        How many nodes, named n1, n2, ..., or a comma-separated list of nodes, as in n1@zone=eu,n2@zone=us@weight=2.
+        The nodes before the change: a number of nodes, which are named n1, n2, ..., or a comma-separated list such as
+        n1@zone=eu,n2@zone=us@weight=2.
     after
-        The nodes after the change, in the same form.
+        The nodes after the change, in the same form as --before.
     algorithm
-        How keys are placed.
+        The placement algorithm.
     after_algorithm
-        How they are placed afterwards, if differently.
+        The placement algorithm after the change. Default: --algorithm.
     vnodes
-        Virtual nodes per unit of weight, for ring and bounded_load.
+        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
-        Copies of each key.
+        The number of replicas of each key.
     spread
-        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
+        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
     old = _placement(algorithm, _listed(before), vnodes)
     new = _placement(after_algorithm or algorithm, _listed(after), vnodes)
@@ -147,22 +148,22 @@ def lookup(
     why: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> None:
-    """Show which nodes would hold these keys, the primary first.
+    """Show which nodes would hold the given keys, with the primary first.
 
     Parameters
     ----------
     keys
-        The keys.
+        The keys to look up.
     nodes
-        How many nodes, named n1, n2, ..., or a comma-separated list of nodes, as in n1@zone=eu,n2@zone=us.
+        A number of nodes, which are named n1, n2, ..., or a comma-separated list such as n1@zone=eu,n2@zone=us.
     algorithm
-        How keys are placed.
+        The placement algorithm.
     vnodes
-        Virtual nodes per unit of weight, for ring and bounded_load.
+        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
-        Copies of each key.
+        The number of replicas of each key.
     spread
-        Comma-separated failure domain labels to spread replicas over, the widest first: zone,host.
+        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     why
         Explain each key's placement step by step.
     """

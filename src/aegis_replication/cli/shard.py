@@ -53,12 +53,12 @@ def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
 
 @app.command(help_epilogue=examples("aegis shard lookup user/7", "aegis shard lookup '{user7}/name' '{user7}/mail'"))
 def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Print the shard of each key, and the nodes that should hold it. The first of them should lead.
+    """Print the shard of each key and the nodes assigned to that shard, with the preferred leader first.
 
     Parameters
     ----------
     keys
-        The keys; they needn't exist.
+        The keys to look up. They don't have to exist.
     """
     if not keys:
         raise InvalidArgument("no key is named: give one or more, as in  aegis shard lookup user/7")
@@ -81,12 +81,12 @@ def move(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Move the replica of SHARD from the node OLD to the node NEW. Reads and writes go on meanwhile.
+    """Move the replica of SHARD from node OLD to node NEW. Reads and writes continue during the move.
 
     Parameters
     ----------
     shard
-        The shard number, as `aegis shard map` shows it.
+        The shard number, as shown by `aegis shard map`.
     old
         The source node.
     new
@@ -123,9 +123,10 @@ def split(
     Parameters
     ----------
     shard
-        The shard number, as `aegis shard map` shows it.
+        The shard number, as shown by `aegis shard map`.
     at
-        The key at which the new shard begins; it needn't exist. Default: the middle of the shard's bytes.
+        The first key of the new shard. It doesn't have to exist. Default: the key that divides the shard's data in
+        half.
     """
     if not 0 <= shard < 2**32:
         raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
@@ -177,16 +178,18 @@ def policy(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Print the cluster's settings for shards, or change those that a running cluster can change.
+    """Show or change the sharding policy of the cluster.
 
     Parameters
     ----------
     auto_rebalance
-        Whether replicas and leaders are moved for balance. Repair goes on without it.
+        Whether replicas and leaders are moved automatically to balance the nodes. Lost replicas are rebuilt even if
+        this is off.
     replace_after
         How long a node may be unreachable before its replicas are rebuilt elsewhere, such as 90s, 30min or 2h.
     split_bytes
-        The size of keys and values above which a shard splits automatically, such as 64MiB; 0: never.
+        The total size of keys and values above which a shard splits automatically, such as 64MiB. 0 disables automatic
+        splits.
     replication_factor
         The number of replicas of each shard. The command waits until replicas have been added or removed.
     """

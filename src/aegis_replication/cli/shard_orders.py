@@ -34,13 +34,13 @@ class WaitOptions:
     """The options for dry runs and for waiting on a request."""
 
     dry_run: Annotated[bool, Parameter(negative=())] = False
-    """Print what would move and why, and change nothing."""
+    """Print the planned moves and their reasons without changing anything."""
 
     wait: Annotated[bool, Parameter(negative="--no-wait")] = True
-    """Wait for completion. Either way, the operation continues in the background."""
+    """Wait for completion. The operation continues in the background if the command doesn't wait or times out."""
 
     within: float = 3600.0
-    """Maximum wait in seconds. On timeout, the exit code is 6."""
+    """The maximum time to wait, in seconds. On timeout, the exit code is 6."""
 
 
 WAIT_OPTIONS = WaitOptions()

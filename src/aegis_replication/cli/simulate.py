@@ -28,7 +28,7 @@ app = App(
         "aegis simulate --transactions --seeds 300",
         "aegis simulate --crdt --seeds 300",
         "aegis simulate --mutant list",
-        "aegis simulate --mutant NAME --seeds 200       # must fail: exit code 1, seed and invariant named",
+        "aegis simulate --mutant NAME --seeds 200       # expected to fail with exit code 1",
         "aegis simulate --machine package.module:Class --seeds 100",
         "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
     ),
@@ -57,30 +57,31 @@ def simulate(
 ) -> int:
     """Run the production engine and log on simulated time, network and disks, with faults, and check all invariants.
 
-    Exit code 1 when an invariant is violated, or a cluster doesn't recover after the faults end.
+    The exit code is 1 if an invariant is violated, or if a cluster doesn't recover after the faults end.
 
     Parameters
     ----------
     seeds
-        How many runs, each with a seed of its own; 100 if neither this nor --seed is given.
+        The number of runs, each with a different seed. Default: 100, unless --seed is given.
     seed
-        One run with this seed.
+        Perform a single run with this seed.
     first_seed
-        Where the seeds of --seeds begin.
+        The seed of the first run, with --seeds.
     scenario
-        The kind of run; "list" lists them. The default is the scenario of --mutant, or else "replication".
+        The scenario to run, or "list" to list the scenarios. Default: the scenario of --mutant, or "replication".
     shards
         Simulate clusters with this many shards, which split while nodes are added, drained, lost and replaced.
     transactions
-        Run transactions over the shards (3 unless --shards is given), with clients that stall or die midway.
+        Run cross-shard transactions, with clients that stall or crash midway. Uses 3 shards unless --shards is given.
     crdt
-        Use objects on five nodes, with 30 % of the packets lost, partitions, crashes, and older copies of disks.
+        Update CRDT objects on five nodes, with 30% packet loss, partitions, crashes, and disks restored from old
+        copies.
     mutant
-        Run with this known bug applied, which must be found; "list" lists them.
+        Inject this known bug, which the simulation is expected to detect. Use "list" to list the mutants.
     machine
-        A StateMachine of your own, as package.module:Class or path/to/file.py:Class, instead of the key-value machine;
-        each seed then runs in two processes with different hash seeds and time zones, and the results must match.
-        With --shards, the class runs as instances that are spread over the shards.
+        Simulate your own StateMachine instead of the key-value machine, given as package.module:Class or
+        path/to/file.py:Class. Each seed then runs in two processes with different hash seeds and time zones, and the
+        results must match. With --shards, instances of the class are distributed over the shards.
     workers
         The number of worker processes.
     stop_at_first
@@ -142,14 +143,14 @@ def simulate(
 
 @replay_app.default
 def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
-    """Replay a recorded run up to its violation, and print the last steps; exit code 1 if it still fails.
+    """Replay a recorded run up to its violation and print the last steps. If it still fails, the exit code is 1.
 
     Parameters
     ----------
     file
-        What `aegis simulate --record` wrote.
+        A file written by `aegis simulate --record`.
     last
-        How many steps before the end to print.
+        The number of final steps to print.
     """
     if last < 0:
         raise InvalidArgument(f"--last {last}: give 0 or more")

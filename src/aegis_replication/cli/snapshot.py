@@ -28,14 +28,14 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 
 app = App(
     name="snapshot",
-    help="Inspect the snapshots of a stopped node and backups; restore a backup.",
+    help="Inspect snapshots and backups, or save and restore a backup.",
     help_epilogue=examples(
         "aegis snapshot inspect orders.backup",
         "aegis snapshot list ./n1",
     ),
 )
-app.command("aegis_replication.cli.backup:save_app", name="save", help="The same as `aegis backup`.")
-app.command("aegis_replication.cli.backup:restore_app", name="restore", help="The same as `aegis restore`.")
+app.command("aegis_replication.cli.backup:save_app", name="save", help="An alias of `aegis backup`.")
+app.command("aegis_replication.cli.backup:restore_app", name="restore", help="An alias of `aegis restore`.")
 
 
 @app.command(name="list", help_epilogue=examples("aegis snapshot list ./n1"))
@@ -45,7 +45,7 @@ def list_(directory: Path, /, *, format: Format = FORMAT) -> None:
     Parameters
     ----------
     directory
-        The data directory of a node that is not running.
+        The data directory of a stopped node.
     """
     with Inspection(directory) as inspection:
         rows = [
@@ -74,7 +74,7 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     Parameters
     ----------
     path
-        A snapshot file, or the data directory of a node that is not running (uses its newest snapshot).
+        A snapshot file, or the data directory of a stopped node, in which case the newest snapshot is used.
     """
     if path.is_dir():
         with Inspection(path) as inspection:
@@ -98,7 +98,8 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
     Parameters
     ----------
     path
-        A backup, a snapshot file, or the data directory of a node that is not running (uses its newest snapshot).
+        A backup file, a snapshot file, or the data directory of a stopped node, in which case the newest snapshot is
+        used.
     """
     if path.is_dir():
         with Inspection(path) as inspection:

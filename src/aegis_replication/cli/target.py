@@ -24,30 +24,32 @@ class Target:
     """The connection options: endpoints, timeout and credentials."""
 
     endpoints: Annotated[str, Parameter(env_var="AEGIS_ENDPOINTS")] = DEFAULT_ENDPOINTS
-    """Client addresses of some nodes, host:port separated by commas; the leader is found from there.
+    """The client addresses of one or more nodes, as HOST:PORT separated by commas.
 
-    For gRPC, begin with grpc://. A running `aegis demo` that has the default address is found with all its nodes."""
+    The leader is discovered automatically. For gRPC, add the prefix grpc://. If `aegis demo` is running at the default
+    address, all its nodes are used.
+    """
 
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
-    """The expected cluster name; nodes of other clusters are rejected. Default: any cluster."""
+    """The expected cluster name. Nodes of other clusters are rejected. Default: any cluster."""
 
     timeout: Annotated[float, Parameter(env_var="AEGIS_TIMEOUT")] = 5.0
-    """Request timeout in seconds."""
+    """The request timeout in seconds."""
 
     tls_cert: Annotated[str, Parameter(env_var="AEGIS_TLS_CERT", show_default=False)] = ""
     """Connect with TLS and present this certificate, such as certs/alice.crt."""
 
     tls_key: Annotated[str, Parameter(env_var="AEGIS_TLS_KEY", show_default=False)] = ""
-    """The private key. Default: the .key file beside --tls-cert."""
+    """The private key file. Default: the --tls-cert path with the extension .key."""
 
     tls_ca: Annotated[str, Parameter(env_var="AEGIS_TLS_CA", show_default=False)] = ""
-    """Connect with TLS and trust these authorities. Default: ca.crt beside --tls-cert."""
+    """Connect with TLS and trust the CA certificates in this file. Default: ca.crt in the directory of --tls-cert."""
 
     token_file: Annotated[str, Parameter(env_var="AEGIS_TOKEN_FILE", show_default=False)] = ""
-    """A file with a user's token. Default: the token in AEGIS_TOKEN."""
+    """A file that contains the user's token. Default: the token in AEGIS_TOKEN."""
 
     insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False
-    """Send the token to other machines without TLS."""
+    """Allow sending the token to a non-loopback address without TLS."""
 
     @cached_property
     def token(self) -> str:

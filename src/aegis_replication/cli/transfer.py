@@ -29,7 +29,7 @@ import_app = App(
     help_epilogue=examples(
         "aegis import people.jsonl",
         "aegis import people.csv",
-        "aegis import people.jsonl --from-line 120001   # go on where it stopped",
+        "aegis import people.jsonl --from-line 120001   # resume an interrupted import",
         "zcat dump.gz | aegis import - --as jsonl",
     ),
 )
@@ -55,22 +55,24 @@ def import_file(
     in_flight: int = 256,
     target: Target = TARGET,
 ) -> None:
-    """Import the keys and values in FILE. On success, all of them are on the disks of a majority.
+    """Import the keys and values in FILE. When the command succeeds, all of them are durable on a majority.
 
-    JSON lines: {"key": "...", "value": "..."}; bytes that aren't text as "key_base64", "value_base64"; other fields are
-    left out. CSV: the first line names the columns, the same four names, with commas, semicolons, tabs or | between.
+    In JSON Lines, each line is {"key": "...", "value": "..."}. Use "key_base64" and "value_base64" for binary data.
+    Other fields are ignored. In CSV, the first line is a header with the same field names, and the delimiter is a
+    comma, semicolon, tab or |.
+
     If the import stops early, it prints the line to resume from. Importing a line is idempotent.
 
     Parameters
     ----------
     file
-        The file, or - for standard input.
+        The input file, or - for standard input.
     form
-        The file format, if its name doesn't end in .jsonl or .csv.
+        The file format. Default: taken from the extension, .jsonl or .csv.
     encoding
-        The text's encoding, such as cp1252, where it is neither UTF-8 nor marked as UTF-16.
+        The text encoding, such as cp1252. Default: UTF-8, or UTF-16 if the file starts with its byte order mark.
     from_line
-        Start at this line.
+        The number of the first line to import, counted from 1.
     in_flight
         The number of concurrent writes.
     """
@@ -188,17 +190,17 @@ def export_file(
     force: Annotated[bool, Parameter(negative=())] = False,
     target: Target = TARGET,
 ) -> None:
-    """Write every key and value as JSON lines that `aegis import` reads back.
+    """Export keys and values as JSON Lines, in the format that `aegis import` reads.
 
-    Each page of keys is read linearizably, but the export is not a snapshot: it may miss concurrent writes.
-    Keys with a ttl get the field expires_ms, which `aegis import` honors. Keys with a lease are left out.
+    Each page of keys is read linearizably, but the export is not a snapshot: it may miss concurrent writes. Keys with a
+    TTL get the field expires_ms, which `aegis import` honors. Keys attached to a lease are omitted.
 
     Parameters
     ----------
     file
         The output file, written atomically and readable by its owner only. Default: standard output.
     prefix
-        Only keys with this prefix.
+        Include only keys with this prefix. Default: all keys.
     force
         Overwrite an existing file.
     """

@@ -21,9 +21,9 @@ app = App(
 
 @app.command(name="list", help_epilogue=examples("aegis tx list", "aegis tx list -o json"))
 def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """List the transactions that hold locks or whose commit is still on record, the oldest first.
+    """List the transactions that hold locks or still have a commit record, oldest first.
 
-    Each shard names its oldest 1,000 of either kind. The exit code is 3 if a shard doesn't answer.
+    Each shard reports its oldest 1,000 of each kind. If a shard doesn't respond, the exit code is 3.
     """
     found = run(_find(target, None))
     if found.transactions or format.output != "table":
@@ -41,7 +41,7 @@ def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int
     Parameters
     ----------
     id
-        As `aegis tx list` prints it.
+        The transaction id, as shown by `aegis tx list`.
     """
     found = run(_find(target, id))
     if found.transactions:
@@ -58,7 +58,7 @@ def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> 
     Parameters
     ----------
     id
-        As `aegis tx list` prints it.
+        The transaction id, as shown by `aegis tx list`.
     """
     is_committed = run(_resolve(target, id))
     if is_committed is None:

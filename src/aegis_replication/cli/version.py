@@ -10,7 +10,7 @@ app = App(name="version", help_epilogue=examples("aegis version", "aegis version
 
 @app.default
 def version(*, format: Format = FORMAT) -> None:
-    """Print the versions of aegis, Python and the dependencies that matter in a bug report."""
+    """Print the versions of aegis, Python and the main dependencies."""
     from aegis_replication._server.observability.versions import PARTS, versions
 
     record = versions()

@@ -22,7 +22,7 @@ Flag = Annotated[bool, Parameter(negative=())]
 
 app = App(
     name="wal",
-    help="Inspect the log of a stopped node.",
+    help="Inspect the write-ahead log of a stopped node.",
     help_epilogue=examples("aegis wal verify ./n1", "aegis wal dump ./n1 --limit 20"),
 )
 
@@ -43,16 +43,18 @@ _COLUMNS = (
 
 @app.command(help_epilogue=examples("aegis wal dump ./n1", "aegis wal dump ./n1 --first 1000 --limit 20 -o jsonl"))
 def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format: Format = FORMAT) -> None:
-    """Print the records of the log in their order, up to its end or the first bad one (`verify` says which it is).
+    """Print the records of the write-ahead log in order.
+
+    The output stops at the first invalid record, if there is one. Use `aegis wal verify` to diagnose it.
 
     Parameters
     ----------
     directory
-        The data directory of a node that is not running.
+        The data directory of a stopped node.
     first
         The number of records to skip.
     limit
-        The maximum number of records.
+        The maximum number of records to print. Default: no limit.
     """
     if first < 0 or (limit is not None and limit < 1):
         raise InvalidArgument("--first and --limit count records: give 0 or more, and 1 or more")
@@ -64,14 +66,14 @@ def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format
 
 @app.command(help_epilogue=examples("aegis wal verify ./n1", "aegis wal verify ./n1 -o json"))
 def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
-    """Read and check every record and every snapshot; exit code 1 when something is damaged.
+    """Verify every log record and every snapshot. If any is damaged, the exit code is 1.
 
     A torn last write is not damage: the node truncates it at its next start.
 
     Parameters
     ----------
     directory
-        The data directory of a node that is not running.
+        The data directory of a stopped node.
     """
     with Inspection(directory) as inspection:
         findings = inspection.verify()
@@ -96,13 +98,14 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
 def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
     """Quarantine a damaged data directory, so that its node can rejoin the cluster empty.
 
-    Use this if a node's log or identity is damaged beyond repair, and only while a majority of the others is healthy:
-    data that no other node holds is lost. Nothing is deleted. After a crash, call it again.
+    Use this command if a node's log or identity file is damaged beyond repair, and only while the other nodes form a
+    healthy majority: data that no other node holds is lost. No file is deleted. If the command is interrupted, run it
+    again.
 
     Parameters
     ----------
     directory
-        The data directory of a node that is not running.
+        The data directory of a stopped node.
     yes
         Skip the confirmation prompt.
     """

@@ -54,72 +54,128 @@ class Peer(msgspec.Struct, frozen=True, gc=False):
 class ClusterSection(_Section, frozen=True):
     """[cluster]: the node's identity and initial peers."""
 
-    node_id: Annotated[str, _about("this node's name", examples=["n1"])] = ""
-    name: Annotated[str, _about("the cluster's name: nodes of another one are refused", min_length=1)] = "aegis"
+    node_id: Annotated[
+        str,
+        _about(
+            "the name of this node; empty: the name in the data directory, or n1 for a new single node", examples=["n1"]
+        ),
+    ] = ""
+    name: Annotated[str, _about("the name of the cluster; nodes of other clusters are rejected", min_length=1)] = (
+        "aegis"
+    )
     peers: Annotated[
         tuple[Peer, ...],
-        _about("the voters at first start", examples=["[{id = 'n2', address = '127.0.0.1:7491'}]"]),
+        _about(
+            "the ids and peer addresses of the initial voters, used to bootstrap a new cluster",
+            examples=["[{id = 'n2', address = '127.0.0.1:7491'}]"],
+        ),
     ] = ()
     join: Annotated[
         tuple[str, ...],
-        _about("client addresses of a cluster to join, instead of peers", examples=["['127.0.0.1:7480']"]),
+        _about(
+            "the client addresses of an existing cluster to join; can't be combined with cluster.peers",
+            examples=["['127.0.0.1:7480']"],
+        ),
     ] = ()
 
 
 class NodeSection(_Section, frozen=True):
     """[node]: the settings local to this process."""
 
-    data: Annotated[str, _about("the data directory", min_length=1)] = "aegis-data"
-    listen: Annotated[str, _about("where clients connect")] = f"127.0.0.1:{CLIENT_PORT}"
-    peer_listen: Annotated[str, _about("where the other nodes connect")] = f"127.0.0.1:{PEER_PORT}"
-    advertise: Annotated[str, _about("where clients are told to connect; empty: as `listen`")] = ""
-    peer_advertise: Annotated[str, _about("where the others are told to connect; empty: as `peer_listen`")] = ""
+    data: Annotated[str, _about("the path of the data directory", min_length=1)] = "aegis-data"
+    listen: Annotated[str, _about("the listen address for clients, as HOST:PORT")] = f"127.0.0.1:{CLIENT_PORT}"
+    peer_listen: Annotated[
+        str,
+        _about(
+            "the listen address for other nodes, as HOST:PORT; if not set, this node's entry in cluster.peers takes "
+            "precedence"
+        ),
+    ] = f"127.0.0.1:{PEER_PORT}"
+    advertise: Annotated[str, _about("the address advertised to clients; empty: node.listen")] = ""
+    peer_advertise: Annotated[
+        str,
+        _about("the address advertised to other nodes; empty: this node's entry in cluster.peers, or node.peer_listen"),
+    ] = ""
     http: Annotated[
-        str, _about("where probes and Prometheus connect; empty: nowhere", examples=["'127.0.0.1:7482'"])
+        str,
+        _about(
+            "the HTTP listen address for health probes, metrics and status; empty: disabled",
+            examples=["'127.0.0.1:7482'"],
+        ),
     ] = ""
     host: Annotated[
         str,
         _about(
-            "replicas of a shard are spread over hosts; empty: this machine's name", max_length=LABEL_CHARACTERS_MAX
+            "the host label, used to spread a shard's replicas over hosts; empty: the machine's host name",
+            max_length=LABEL_CHARACTERS_MAX,
         ),
     ] = ""
     zone: Annotated[
-        str, _about("replicas of a shard are spread over zones, such as racks", max_length=LABEL_CHARACTERS_MAX)
+        str,
+        _about(
+            "the zone label, such as a rack, used to spread a shard's replicas over zones",
+            max_length=LABEL_CHARACTERS_MAX,
+        ),
     ] = ""
     machines: Annotated[
-        tuple[str, ...], _about("the classes to run beside the keys, as module:Class", examples=["['shop:Inventory']"])
+        tuple[str, ...],
+        _about(
+            "the StateMachine classes to replicate in addition to the keys, each as module:Class",
+            examples=["['shop:Inventory']"],
+        ),
     ] = ()
-    learner: Annotated[bool, _about("join as a permanent learner instead of a voter")] = False
+    learner: Annotated[bool, _about("whether the node joins as a permanent learner instead of a voter")] = False
     loop: Annotated[
-        Literal["auto", "uvloop", "asyncio"], _about("the event loop; auto: uvloop where it is installed")
+        Literal["auto", "uvloop", "asyncio"],
+        _about("the event loop; auto: uvloop if it is installed, otherwise asyncio"),
     ] = "auto"
-    log_level: Annotated[Literal["debug", "info", "warning", "error"], _about("minimum level logged to stderr")] = (
-        "info"
-    )
-    log_format: Annotated[Literal["text", "json"], _about("log lines for people, or one JSON object a line")] = "text"
+    log_level: Annotated[
+        Literal["debug", "info", "warning", "error"], _about("the minimum level of the messages logged to stderr")
+    ] = "info"
+    log_format: Annotated[
+        Literal["text", "json"], _about("the log format: plain text, or one JSON object per line")
+    ] = "text"
     tls: Annotated[
         Literal["auto", "off", "prefer", "require"],
-        _about("prefer also accepts plain connections; auto: require if there is a tls_cert"),
+        _about(
+            "the TLS mode; prefer: also accept plaintext connections; auto: require if node.tls_cert is set, "
+            "otherwise off"
+        ),
     ] = "auto"
-    tls_cert: Annotated[str, _about("this node's certificate", examples=["'certs/n1.crt'"])] = ""
-    tls_key: Annotated[str, _about("its private key; empty: the .key file beside tls_cert")] = ""
-    tls_ca: Annotated[str, _about("the trusted authorities; empty: ca.crt beside tls_cert")] = ""
+    tls_cert: Annotated[
+        str, _about("the certificate file of this node; empty: no TLS", examples=["'certs/n1.crt'"])
+    ] = ""
+    tls_key: Annotated[str, _about("the private key file; empty: the node.tls_cert path with the extension .key")] = ""
+    tls_ca: Annotated[
+        str, _about("the file of trusted CA certificates; empty: ca.crt in the directory of node.tls_cert")
+    ] = ""
     tls_client_cert: Annotated[
-        Literal["require", "optional"], _about("whether clients must show a certificate; optional is for tokens")
+        Literal["require", "optional"],
+        _about("whether clients must present a certificate; use optional if users authenticate with tokens"),
     ] = "require"
     tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the minimum TLS version")] = "1.3"
-    join_token_file: Annotated[str, _about("holds an admin's token, to join a cluster with users without TLS")] = ""
-    rescue_token_file: Annotated[str, _about("holds a token that counts as an admin's, when all others are lost")] = ""
-    insecure: Annotated[bool, _about("allow other than loopback addresses although TLS isn't required")] = False
+    join_token_file: Annotated[
+        str,
+        _about("a file with an admin token, needed to join a cluster that has users if this node has no certificate"),
+    ] = ""
+    rescue_token_file: Annotated[
+        str,
+        _about("a file with a token that this node accepts as an admin token, for use when all admin tokens are lost"),
+    ] = ""
+    insecure: Annotated[bool, _about("whether non-loopback addresses are allowed without requiring TLS")] = False
 
 
 class ReplicationSection(_Section, frozen=True):
     """[replication]: the replication factor and the default consistency level."""
 
-    replication_factor: Annotated[int, _unit("replicas", "copies of each shard", ge=1, le=FACTOR_MAX)] = 3
+    replication_factor: Annotated[
+        int, _unit("replicas", "the number of replicas of each shard in a new sharded cluster", ge=1, le=FACTOR_MAX)
+    ] = 3
     consistency_level: Annotated[
         Literal["one", "quorum", "all"],
-        _about("the default consistency level; if set, overrides the cluster's"),
+        _about(
+            "the default consistency level of reads and writes; if set, overrides the cluster-wide setting on this node"
+        ),
     ] = "quorum"
 
 
@@ -142,52 +198,84 @@ RaftSection: Final[Any] = msgspec.defstruct(
 class ShardingSection(_Section, frozen=True):
     """[sharding]: how data is spread. Any of its keys makes a new cluster a sharded one."""
 
-    strategy: Annotated[Literal["hash", "range"], _about("how keys map to shards")] = "hash"
+    strategy: Annotated[
+        Literal["hash", "range"],
+        _about("how a new cluster assigns keys to shards: by a hash of the key, or by key range"),
+    ] = "hash"
     shard_count: Annotated[
-        int, _unit("shards", "shards of a new cluster; it has none unless a key of [sharding] is set", ge=1, le=65_536)
+        int,
+        _unit(
+            "shards",
+            "the number of shards of a new cluster; the cluster is sharded only if a key of [sharding] is set",
+            ge=1,
+            le=65_536,
+        ),
     ] = 16
-    auto_rebalance: Annotated[bool, _about("move replicas and leaders until they are balanced")] = True
+    auto_rebalance: Annotated[
+        bool, _about("whether replicas and leaders are moved automatically to balance the nodes")
+    ] = True
     replace_after: Annotated[
         int,
         _unit(
             "ms",
-            "silence after which a node's replicas are recreated elsewhere",
+            "how long a node may be unreachable before its replicas are rebuilt on other nodes",
             ge=REPLACE_AFTER_MS_MIN,
             le=REPLACE_AFTER_MS_MAX,
         ),
     ] = 300_000
     split_bytes: Annotated[
-        int, _unit("bytes", "size of keys and values above which a shard splits; 0: never", ge=0, le=SPLIT_BYTES_MAX)
+        int,
+        _unit(
+            "bytes",
+            "the size of keys and values above which a shard splits; 0: no automatic splits",
+            ge=0,
+            le=SPLIT_BYTES_MAX,
+        ),
     ] = 64 * 1024 * 1024
 
 
 class TransportSection(_Section, frozen=True):
     """[transport]: the network protocol."""
 
-    kind: Annotated[TransportKind, _about("for peers and clients; both: as grpc, and clients may speak TCP too")] = (
-        "tcp"
-    )
+    kind: Annotated[
+        TransportKind, _about("the transport for nodes and clients; both: use gRPC and also accept TCP clients")
+    ] = "tcp"
 
 
 class StorageSection(_Section, frozen=True):
     """[storage]: where this node keeps its keys and values."""
 
-    store: Annotated[StoreKind, _about("memory or disk; auto: what the data directory has, memory for a new one")] = (
-        "auto"
-    )
+    store: Annotated[
+        StoreKind,
+        _about(
+            "where keys and values are kept; auto: the store of an existing data directory, or memory for a new one"
+        ),
+    ] = "auto"
 
 
 class LimitsSection(_Section, frozen=True):
     """[limits]: limits on value size and connections."""
 
     value_bytes: Annotated[
-        int, _unit("bytes", "the largest value; if set, overrides the cluster's", ge=1024, le=VALUE_BYTES_MAX)
+        int,
+        _unit(
+            "bytes",
+            "the maximum size of a value; if set, overrides the cluster-wide setting on this node",
+            ge=1024,
+            le=VALUE_BYTES_MAX,
+        ),
     ] = 1024 * 1024
     connections: Annotated[
-        int, _unit("connections", "of all clients; capped by the open file limit", ge=1, le=1_000_000)
+        int,
+        _unit(
+            "connections",
+            "the maximum number of client connections; also capped by the open file limit",
+            ge=1,
+            le=1_000_000,
+        ),
     ] = 8192
     connections_per_address: Annotated[
-        int, _unit("connections", "of clients from one IP address", ge=1, le=1_000_000)
+        int, _unit("connections", "the maximum number of client connections from one IP address", ge=1, le=1_000_000)
     ] = 4096
 
 
