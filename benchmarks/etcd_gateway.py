@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 
-from versus_etcd import Etcd
+from peers import Etcd
 
 from aegis_replication._gateway.json_codec import format_response
 from aegis_replication._gateway.schema import pb
@@ -32,12 +32,8 @@ REPLY_BYTES_MIN = {"Put": 20, "Range": 256}  # a failed gRPC call has the HTTP s
 @contextmanager
 def etcd(directory: Path) -> Iterator[str]:
     """Run three etcd servers, and provide the leader's address."""
-    servers = Etcd(directory)
-    try:
-        servers.start()
-        yield servers.leader()[0]
-    finally:
-        servers.stop()
+    with Etcd(directory) as servers:
+        yield "{}:{}".format(*servers.host_and_port())
 
 
 @contextmanager
@@ -89,7 +85,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
     options = parser.parse_args()
-    if missing := [name for name in ("etcd", "etcdctl", "h2load") if not shutil.which(name)]:
+    if missing := [name for name in ("etcd", "h2load") if not shutil.which(name)]:
         raise SystemExit(f"not on PATH: {', '.join(missing)}: install nghttp2-client, and run `make bench-gateway`")
     rows, rates = list(product(REQUESTS, ("gRPC", "JSON"), map(int, options.clients.split(",")))), defaultdict(list)
     for number, server in product(range(options.rounds), (etcd, gateway)):

@@ -1,44 +1,30 @@
-"""How do durable writes compare with etcd's, on this machine, in this hour?
+"""Compare the durable writes of three nodes with those of three etcd servers, using load generators.
 
-Three etcd servers and three of our nodes on loopback and on the same disk, never at the same time, in turns: etcd,
-ours,
-etcd, ours, ... Both are loaded at their leader by a generator in a process of its own, one connection per client, one
-request in flight each, values of 256 bytes, every write flushed to disk by a majority before it is answered.
-Our nodes take snapshots of their state meanwhile, as they always do.
+The clusters take turns on loopback and on the same disk. Each is loaded at its leader by a generator in a separate
+process, with one connection per client, one request in flight on each, and values of 256 bytes.
 
-etcd is loaded with h2load (nghttp2-client), which posts one fixed gRPC PutRequest: it overwrites ONE key, while our
-load
-writes 100,000 different ones. `etcdctl endpoint status` must show afterwards that the raft index grew by the count.
+etcd is loaded with h2load, which posts one fixed gRPC PutRequest. It therefore overwrites one key, while our load
+writes many. Afterwards, etcd's Raft index must have grown by the number of requests.
 
     python benchmarks/versus_etcd.py [--clients 1,64,256] [--rounds 3] [--seconds 5] [-o json]
 
-Needs Debian's etcd-server, etcd-client and nghttp2-client.
+Needs etcd and h2load (Debian: nghttp2-client) on PATH.
 """
 
 import argparse
 import json
-import os
 import re
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
+from peers import Etcd
+
 from aegis_replication._tools.bench.kv import KvBench, run_kv
-from aegis_replication._tools.harness.processes import free_ports
-
-TICKS = os.sysconf("SC_CLK_TCK")
-
-
-def cpu_seconds(pid: int) -> float:
-    """User and system time a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
 
 
 def put_request(key: bytes, value: bytes) -> bytes:
@@ -56,114 +42,43 @@ def put_request(key: bytes, value: bytes) -> bytes:
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
-class Etcd:
-    """Three etcd servers on loopback."""
+def load_etcd(etcd: Etcd, clients: int, seconds: float, value_bytes: int) -> dict[str, float]:
+    """Load the leader with h2load, and return writes a second, latency and CPU seconds per thousand writes."""
+    (host, port), (_, index_before) = etcd.host_and_port(), etcd.raft_position()
+    body = etcd.directory / "body"
+    body.write_bytes(put_request(b"k" * 12, b"v" * value_bytes))
+    command = ["h2load", "-d", str(body), "-H", "content-type: application/grpc", "-H", "te: trailers", "-m", "1"]
+    command += ["-c", str(clients), f"http://{host}:{port}/etcdserverpb.KV/Put"]
+    h2load(command, clients * 20)
+    # h2load counts reliably only in runs with a fixed number of requests, so a short run determines that number.
+    count = max(int(h2load(command, clients * 50)["writes_per_second"] * seconds / clients), 1) * clients
+    cpu_before = etcd.cpu_seconds()
+    measured = h2load(command, count)
+    cpu = etcd.cpu_seconds() - cpu_before
+    grown, sent = etcd.raft_position()[1] - index_before, clients * 70 + count
+    if grown < sent:
+        raise SystemExit(f"etcd's raft index grew by {grown}, but {sent} writes were sent")
+    return {**measured, "server_cpu_s_per_1000": cpu / count * 1000}
 
-    def __init__(self, directory: Path) -> None:
-        ports = free_ports(6)
-        self.directory = directory
-        self.clients = [f"127.0.0.1:{port}" for port in ports[:3]]
-        self.peers = [f"127.0.0.1:{port}" for port in ports[3:]]
-        self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self) -> None:
-        """Start them and wait for a leader."""
-        cluster = ",".join(f"e{i}=http://{address}" for i, address in enumerate(self.peers))
-        for i, (client, peer) in enumerate(zip(self.clients, self.peers, strict=True)):
-            command = [
-                *("etcd", "--name", f"e{i}", "--data-dir", str(self.directory / f"e{i}")),
-                *("--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"),
-                *("--listen-peer-urls", f"http://{peer}", "--initial-advertise-peer-urls", f"http://{peer}"),
-                *("--initial-cluster", cluster, "--initial-cluster-state", "new", "--logger", "zap"),
-                *("--log-level", "error", "--quota-backend-bytes", str(8 << 30)),
-            ]
-            self.processes.append(
-                subprocess.Popen(
-                    command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={"PATH": os.environ["PATH"]}
-                )
-            )
-        for _ in range(200):
-            try:
-                self.leader()
-                return
-            except (LookupError, subprocess.CalledProcessError, ValueError):
-                time.sleep(0.1)
-        raise SystemExit("etcd elected no leader within 20 s")
-
-    def status(self) -> list[dict[str, Any]]:
-        """`etcdctl endpoint status` of all three."""
-        command = ["etcdctl", f"--endpoints={','.join(self.clients)}", "endpoint", "status", "-w", "json"]
-        output = subprocess.run(
-            command, env={**os.environ, "ETCDCTL_API": "3"}, check=True, capture_output=True, timeout=10
-        )
-        answer: list[dict[str, Any]] = json.loads(output.stdout)
-        return answer
-
-    def leader(self) -> tuple[str, int]:
-        """The leader's client address, and the raft index."""
-        for one in self.status():
-            status = one["Status"]
-            if status.get("leader") and status["leader"] == status["header"]["member_id"]:
-                return one["Endpoint"].removeprefix("http://"), int(status["raftIndex"])
-        raise LookupError("no leader")
-
-    def load(self, clients: int, seconds: float, value_bytes: int) -> dict[str, float]:
-        """Load the leader with h2load; writes a second and CPU seconds a thousand writes."""
-        address, index_before = self.leader()
-        body = self.directory / "body"
-        body.write_bytes(put_request(b"k" * 12, b"v" * value_bytes))
-        common = ["h2load", "-d", str(body), "-H", "content-type: application/grpc", "-H", "te: trailers", "-m", "1"]
-        url = f"http://{address}/etcdserverpb.KV/Put"
-        subprocess.run(
-            [*common, "-c", str(clients), "-n", str(clients * 20), url], check=True, capture_output=True, timeout=120
-        )
-        # A count, not a duration: h2load counts only whole runs by number reliably. Measure the speed first.
-        probe = self._timed([*common, "-c", str(clients), "-n", str(clients * 50), url])
-        count = max(int(probe["rate"] * seconds / clients), 1) * clients
-        before = [cpu_seconds(process.pid) for process in self.processes]
-        measured = self._timed([*common, "-c", str(clients), "-n", str(count), url])
-        cpu = sum(cpu_seconds(process.pid) - was for process, was in zip(self.processes, before, strict=True))
-        _, index_after = self.leader()
-        grown, sent = index_after - index_before, clients * 70 + count
-        if grown < sent:
-            raise SystemExit(f"etcd's raft index grew by {grown}, {sent} writes were sent: HTTP 200 was not OK")
-        return {
-            "writes_per_second": measured["rate"],
-            "server_cpu_s_per_1000": cpu / count * 1000,
-            "p50_ms": measured["p50_ms"],
-        }
-
-    @staticmethod
-    def _timed(command: list[str]) -> dict[str, float]:
-        output = subprocess.run(command, check=True, capture_output=True, text=True, timeout=300).stdout
-        finished = re.search(r"finished in ([\d.]+)(us|ms|s), ([\d.]+) req/s", output)
-        outcome = re.search(r"(\d+) total, \d+ started, \d+ done, (\d+) succeeded", output)
-        mean = re.search(r"time for request:\s+\S+\s+\S+\s+([\d.]+)(us|ms|s)", output)
-        if not finished or not outcome or outcome[1] != outcome[2]:
-            raise SystemExit(f"h2load did not succeed with every request:\n{output}")
-        scale = {"us": 0.001, "ms": 1.0, "s": 1000.0}
-        return {
-            "rate": float(finished[3]),
-            "p50_ms": float(mean[1]) * scale[mean[2]] if mean else 0.0,
-        }
-
-    def stop(self) -> None:
-        """Stop all three."""
-        for process in self.processes:
-            process.send_signal(signal.SIGTERM)
-        for process in self.processes:
-            process.wait(20)
+def h2load(command: list[str], count: int) -> dict[str, float]:
+    """Send `count` requests, and return their rate and latency."""
+    output = subprocess.run(
+        [*command, "-n", str(count)], check=True, capture_output=True, text=True, timeout=300
+    ).stdout
+    finished = re.search(r"finished in ([\d.]+)(us|ms|s), ([\d.]+) req/s", output)
+    outcome = re.search(r"(\d+) total, \d+ started, \d+ done, (\d+) succeeded", output)
+    mean = re.search(r"time for request:\s+\S+\s+\S+\s+([\d.]+)(us|ms|s)", output)
+    if not finished or not outcome or outcome[1] != outcome[2]:
+        raise SystemExit(f"h2load did not succeed with every request:\n{output}")
+    scale = {"us": 0.001, "ms": 1.0, "s": 1000.0}
+    return {"writes_per_second": float(finished[3]), "p50_ms": float(mean[1]) * scale[mean[2]] if mean else 0.0}
 
 
 def run_etcd(clients: int, seconds: float, value_bytes: int, directory: Path | None) -> dict[str, float]:
-    """One fresh etcd cluster, loaded once."""
-    with tempfile.TemporaryDirectory(prefix="versus-etcd-", dir=directory) as place:
-        etcd = Etcd(Path(place))
-        etcd.start()
-        try:
-            return etcd.load(clients, seconds, value_bytes)
-        finally:
-            etcd.stop()
+    """Start an etcd cluster, and load it once."""
+    with tempfile.TemporaryDirectory(prefix="versus-etcd-", dir=directory) as place, Etcd(Path(place)) as etcd:
+        return load_etcd(etcd, clients, seconds, value_bytes)
 
 
 def run_ours(
@@ -275,9 +190,9 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=None, help="where the data directories go (a real disk)")
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
     options = parser.parse_args()
-    missing = [tool for tool in ("etcd", "etcdctl", "h2load") if shutil.which(tool) is None]
+    missing = [tool for tool in ("etcd", "h2load") if shutil.which(tool) is None]
     if missing:
-        raise SystemExit(f"missing: {', '.join(missing)}: apt-get install etcd-server etcd-client nghttp2-client")
+        raise SystemExit(f"missing: {', '.join(missing)}: apt-get install etcd-server nghttp2-client")
     result = compare(options)
     if options.output == "json":
         print(json.dumps(result, indent=2))
