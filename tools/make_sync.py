@@ -1,6 +1,6 @@
 """Write the blocking API from the async one: same names, same signatures, same words.
 
-`make sync` writes client.py, operations.py, local.py and __init__.pyi of sync/; tests/house notices when that is due.
+`make sync` writes the files of sync/ that are listed here; tests/house notices when that is due.
 """
 
 import ast
@@ -21,10 +21,12 @@ FILES = {
         ("BackupClient", "_client.admin.backup"),
     ),
     "sync/coordination.py": (("CoordinationClient", "_client.coordination"),),
-    "sync/client.py": (
+    "sync/transactions.py": (
         ("WriteBatch", "_client.batch"),
         ("Transaction", "_client.transactions.transaction"),
         ("Snapshot", "_client.sharding.snapshot"),
+    ),
+    "sync/client.py": (
         ("InstancesClient", "_client.instances"),
         ("Client", "_client.client"),
         ("connect", "_client.client"),
@@ -36,10 +38,17 @@ FILES = {
         ("restore", "_server.local"),
     ),
 }
+# Modules that use only the public async API. Each is translated as a whole, so the user's code runs in its own thread.
+TRANSLATED = {
+    "_client.collections.collection": "sync.collections.collection",
+    "_client.collections.streams": "sync.collections.streams",
+    "_client.collections.views": "sync.collections.views",
+}
 STUB = "sync/__init__.pyi"
 SUBJECTS = {
     "sync/coordination.py": "Watches, expiry, leases and locks without `await`: a part of the blocking Client.",
     "sync/operations.py": "Changes of members and users, and backups, without `await`: parts of the blocking Client.",
+    "sync/transactions.py": "Batches, transactions and snapshots without `await`.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
     "sync/local.py": "A database or a cluster inside a blocking program: open(), restore() and LocalCluster.",
 }
@@ -50,9 +59,9 @@ TWINS = {
     "Lock": "aegis_replication.sync.locks",
     "Election": "aegis_replication.sync.locks",
     "CoordinationClient": "aegis_replication.sync.coordination",
-    "WriteBatch": "aegis_replication.sync.client",
-    "Transaction": "aegis_replication.sync.client",
-    "Snapshot": "aegis_replication.sync.client",
+    "WriteBatch": "aegis_replication.sync.transactions",
+    "Transaction": "aegis_replication.sync.transactions",
+    "Snapshot": "aegis_replication.sync.transactions",
     "MembersClient": "aegis_replication.sync.operations",
     "UsersClient": "aegis_replication.sync.operations",
     "BackupClient": "aegis_replication.sync.operations",
@@ -61,13 +70,18 @@ TWINS = {
     "InstanceProxy": "aegis_replication.sync.machines",
     "MachineProxy": "aegis_replication.sync.machines",
     "ObjectHandle": "aegis_replication.sync.objects",
+    "Collection": "aegis_replication.sync.collections.collection",
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",
 }
 
 # Methods that call the user's code, which is to run in the caller's thread: their bodies are copied without `await`.
 # Each comes with what its body needs.
-COPIED = {"transact": "from aegis_replication._client.arguments import blocking_result"}
+COPIED = {
+    "transact": "from aegis_replication._client.arguments import blocking_result",
+    "collection": f"from {TWINS['Collection']} import Collection\n"
+    "from aegis_replication._client.collections.schema import Schema",
+}
 
 WORDS = (
     (r"Any number of tasks of one event loop may", "Any number of threads may"),
@@ -94,7 +108,26 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def make() -> dict[Path, str]:
     """The files and their text, formatted."""
-    return {PACKAGE / STUB: make_stub()} | {PACKAGE / name: make_file(name) for name in FILES}
+    files = {STUB: make_stub()} | {name: make_file(name) for name in FILES}
+    files |= {file_of(target): translate(source) for source, target in TRANSLATED.items()}
+    return {PACKAGE / name: text for name, text in files.items()}
+
+
+def file_of(module: str) -> str:
+    """Return the path of `module` within the package."""
+    return f"{module.replace('.', '/')}.py"
+
+
+def translate(module: str) -> str:
+    """Return the text of `module` without `await`, and with the blocking twins in place of the async classes."""
+    subject, _, text = (PACKAGE / file_of(module)).read_text(encoding="utf-8").partition("\n")
+    for source, target in TRANSLATED.items():
+        text = text.replace(source, target)
+    for name, home in TWINS.items():
+        text = re.sub(rf"from \S+ import {name}\n", f"from {home} import {name}\n", text)
+    for pattern, replacement in (*WORDS, (r"__a(enter|exit|iter|next)__", r"__\1__"), ("AsyncIterator", "Iterator")):
+        text = re.sub(pattern, replacement, text)
+    return formatted(file_of(TRANSLATED[module]), HEAD.format(subject=subject.strip('"'), imports=text.strip()))
 
 
 def make_stub() -> str:
@@ -220,6 +253,9 @@ class Writer:
         head = "".join(f"    @{each}\n" for each in decorators)
         annotation = repr(returns) if returns == owner else returns
         head += f"    def {name}(self{', ' * bool(signature(method))}{signature(method)}) -> {annotation}:\n"
+        if "overload" in decorators:
+            self.needed.add("from typing import overload")
+            return f"{head.rstrip()} ..."
         is_property = "property" in decorators
         if name in COPIED:
             self.needed.add(COPIED[name])
@@ -270,7 +306,7 @@ class Source:
 
     def __init__(self, module: str) -> None:
         self.module = f"aegis_replication.{module}"
-        self.tree = ast.parse((PACKAGE / f"{module.replace('.', '/')}.py").read_text(encoding="utf-8"))
+        self.tree = ast.parse((PACKAGE / file_of(module)).read_text(encoding="utf-8"))
         package, _, self.alias = self.module.rpartition(".")
         self.alias_import = f"from {package} import {self.alias}"
 

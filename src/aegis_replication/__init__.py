@@ -31,6 +31,17 @@ _HOMES = {
     "InstanceProxy": "_client.machines",
     "MachineProxy": "_client.machines",
     "ObjectHandle": "_client.objects.handle",
+    # typed values
+    "Collection": "_client.collections.collection",
+    "CollectionBatch": "_client.collections.views",
+    "CollectionReader": "_client.collections.views",
+    "CollectionTransaction": "_client.collections.views",
+    "CollectionWatch": "_client.collections.streams",
+    "CollectionMirror": "_client.collections.streams",
+    "Entry": "_client.collections.schema",
+    "EntryChange": "_client.collections.schema",
+    "Codec": "_client.collections.codecs",
+    "InvalidValue": "errors",
     # cluster management and transactions
     "Cluster": "cluster",
     "Transaction": "transaction",

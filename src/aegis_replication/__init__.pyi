@@ -22,6 +22,15 @@ from aegis_replication._client.batch import WriteBatch as WriteBatch
 from aegis_replication._client.client import Client as Client
 from aegis_replication._client.client import NodeStatus as NodeStatus
 from aegis_replication._client.client import connect as connect
+from aegis_replication._client.collections.codecs import Codec as Codec
+from aegis_replication._client.collections.collection import Collection as Collection
+from aegis_replication._client.collections.schema import Entry as Entry
+from aegis_replication._client.collections.schema import EntryChange as EntryChange
+from aegis_replication._client.collections.streams import CollectionMirror as CollectionMirror
+from aegis_replication._client.collections.streams import CollectionWatch as CollectionWatch
+from aegis_replication._client.collections.views import CollectionBatch as CollectionBatch
+from aegis_replication._client.collections.views import CollectionReader as CollectionReader
+from aegis_replication._client.collections.views import CollectionTransaction as CollectionTransaction
 from aegis_replication._client.leases.lease import Lease as Lease
 from aegis_replication._client.locks.election import Election as Election
 from aegis_replication._client.locks.election import Leader as Leader
@@ -59,6 +68,7 @@ from aegis_replication.errors import DiskFull as DiskFull
 from aegis_replication.errors import IncompatibleVersion as IncompatibleVersion
 from aegis_replication.errors import InvalidArgument as InvalidArgument
 from aegis_replication.errors import InvalidCommand as InvalidCommand
+from aegis_replication.errors import InvalidValue as InvalidValue
 from aegis_replication.errors import LeaseLost as LeaseLost
 from aegis_replication.errors import LevelNotSupported as LevelNotSupported
 from aegis_replication.errors import LimitExceeded as LimitExceeded

@@ -74,6 +74,14 @@ class InvalidCommand(InvalidArgument):
     """The nodes' state machine doesn't know this command or query, or its arguments have the wrong types."""
 
 
+class InvalidValue(InvalidArgument):
+    """A value doesn't match its collection's type. `key` is the whole key; `field` is a path, or "" for the whole."""
+
+    def __init__(self, message: str, key: str, field: str) -> None:
+        super().__init__(message)
+        self.key, self.field = key, field
+
+
 class LevelNotSupported(InvalidArgument):
     """The call doesn't support this consistency level. The message lists the supported levels."""
 

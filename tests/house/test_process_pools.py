@@ -23,6 +23,7 @@ MADE = [
     errors.InsufficientRights("a", 5, 2),
     errors.InvariantBroken("one leader a term", "two", seed=7),
     errors.LimitExceeded("a value", 2, 1),
+    errors.InvalidValue("key 'o/1', field 'item': not text", "o/1", "item"),
     errors.NotEnoughNodes("add", "quorum", ("n2",), "timed out", is_read=False),
     errors.NotEverywhere("put b'k'", ("n3",), "no answer in time"),
     errors.NotLeader(1, "n2", "127.0.0.1:7480"),

@@ -37,6 +37,7 @@ def test_each_public_class_and_function_of_the_core_packages_has_a_docstring() -
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
         and not node.name.startswith("_")
         and not ast.get_docstring(node)
+        and ast.unparse(node.body[0]) != "..."  # an overload, or another signature without a body
     ]
 
     assert len(paths) > 100

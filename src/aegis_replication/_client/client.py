@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeAlias  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251  # objects are imported at first use
 
 import msgspec
 
@@ -30,6 +30,9 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.batch import WriteBatch
+from aegis_replication._client.collections.codecs import Codec, T
+from aegis_replication._client.collections.collection import Collection
+from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination import CoordinationClient
 from aegis_replication._client.guards import Guards, LeaseLike
 from aegis_replication._client.instances import InstancesClient
@@ -518,6 +521,23 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         seconds = self.timeout if timeout is None else seconds_of(timeout)
         return Snapshot(self._on_layout, self._write, key_range(prefix, start, end), seconds)
+
+    # --- typed values ---
+
+    @overload
+    def collection(self, prefix: Text, kind: type[T], *, codec: Codec[T] | None = None) -> Collection[T]: ...
+    @overload
+    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]: ...
+    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]:
+        """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
+
+            orders = db.collection("orders/", Order)
+            await orders.put("17", Order("teapot"))
+
+        `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
+        stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
+        """
+        return Collection(self, Schema(prefix, kind, codec))
 
     # --- batches and transactions ---
 

@@ -10,10 +10,13 @@ from typing import Any
 
 import aegis_replication
 from aegis_replication.sync.client import Client as Client
-from aegis_replication.sync.client import Snapshot as Snapshot
-from aegis_replication.sync.client import Transaction as Transaction
-from aegis_replication.sync.client import WriteBatch as WriteBatch
 from aegis_replication.sync.client import connect as connect
+from aegis_replication.sync.collections.collection import Collection as Collection
+from aegis_replication.sync.collections.streams import CollectionMirror as CollectionMirror
+from aegis_replication.sync.collections.streams import CollectionWatch as CollectionWatch
+from aegis_replication.sync.collections.views import CollectionBatch as CollectionBatch
+from aegis_replication.sync.collections.views import CollectionReader as CollectionReader
+from aegis_replication.sync.collections.views import CollectionTransaction as CollectionTransaction
 from aegis_replication.sync.local import Database as Database
 from aegis_replication.sync.local import LocalCluster as LocalCluster
 from aegis_replication.sync.local import open as open
@@ -25,6 +28,9 @@ from aegis_replication.sync.locks import Lock as Lock
 from aegis_replication.sync.machines import InstanceProxy as InstanceProxy
 from aegis_replication.sync.machines import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+from aegis_replication.sync.transactions import Snapshot as Snapshot
+from aegis_replication.sync.transactions import Transaction as Transaction
+from aegis_replication.sync.transactions import WriteBatch as WriteBatch
 from aegis_replication.sync.watch import Mirror as Mirror
 from aegis_replication.sync.watch import Watch as Watch
 

@@ -1,0 +1,1 @@
+"""Collections: typed views of the keys under a prefix."""

@@ -1,0 +1,137 @@
+"""The conversion between a collection's keys and objects and the stored bytes."""
+
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypedDict
+
+from aegis_replication._client.arguments import Text
+from aegis_replication._client.collections.codecs import Codec, FieldError, T, json_codec, name_of
+from aegis_replication._core.watch.feed import Change, Kind
+from aegis_replication.errors import InvalidArgument, InvalidValue
+from aegis_replication.state_machine.commands import KeyValue, prefix_end, text_key
+
+
+@dataclass(frozen=True)
+class Entry(Generic[T]):
+    """An object of a collection, with its key (without the collection's prefix) and its version."""
+
+    key: str
+    value: T
+    version: int
+
+
+@dataclass(frozen=True)
+class EntryChange(Generic[T]):
+    """One change in a collection. `raw` is the underlying Change, with the stored bytes and the revision."""
+
+    kind: Kind
+    key: str
+    value: T | None  # None: the key was removed
+    version: int
+    raw: Change = field(repr=False, compare=False)
+    _schema: "Schema[T]" = field(repr=False, compare=False)
+
+    @property
+    def previous(self) -> T | None:
+        """The object before the change, or None if the key was absent. Raises InvalidValue if it doesn't match."""
+        return None if self.raw.previous is None else self._schema.decode(self.raw.key, self.raw.previous)
+
+    @property
+    def cursor(self) -> str:
+        """The value of `since=` that resumes the watch after this change."""
+        return self.raw.cursor
+
+
+class Bounds(TypedDict):
+    """A range of whole keys, as arguments for the client."""
+
+    start: bytes
+    end: bytes | None
+
+
+class Schema(Generic[T]):
+    """The prefix, type and codec of a collection."""
+
+    __slots__ = ("prefix", "_codec", "_type_name")
+
+    def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None) -> None:
+        if codec is not None and not _is_codec(codec):
+            raise InvalidArgument(f"codec = {codec!r:.60}: give an object with encode(value) and decode(data)")
+        self.prefix = text_key(prefix)
+        self._codec: Codec[T] = json_codec(kind) if codec is None else codec
+        self._type_name = name_of(kind)
+
+    def __repr__(self) -> str:
+        return f"{self.prefix.decode(errors='replace')!r} of {self._type_name}"
+
+    # --- keys ---
+
+    def whole_key(self, key: str) -> bytes:
+        """Return the stored key for the collection's `key`."""
+        if not isinstance(key, str):
+            raise InvalidArgument(f"key {key!r:.60} has the type {type(key).__name__}: give text, such as str(key)")
+        try:
+            return self.prefix + key.encode(errors="surrogateescape")
+        except UnicodeEncodeError:
+            raise InvalidArgument(f"key {key!r:.60} can't be encoded as UTF-8: remove its surrogates") from None
+
+    def short_key(self, whole_key: bytes) -> str:
+        """Return the collection's key for a stored key. Bytes that aren't UTF-8 are escaped as in file names."""
+        return whole_key[len(self.prefix) :].decode(errors="surrogateescape")
+
+    def bounds(self, prefix: str | None, start: str | None, end: str | None) -> Bounds:
+        """Return the stored range for a range of the collection's keys; by default, the whole collection."""
+        if prefix is not None and (start is not None or end is not None):
+            raise InvalidArgument("prefix= can't be combined with start= or end=: give one or the other")
+        first = self.prefix if prefix is None else self.whole_key(prefix)
+        return {
+            "start": first if start is None else self.whole_key(start),
+            "end": prefix_end(first) if end is None else self.whole_key(end),
+        }
+
+    # --- values ---
+
+    def encode(self, whole_key: bytes, value: T) -> bytes:
+        """Return the bytes to store for `value`. Raises InvalidValue if it doesn't match the type."""
+        try:
+            data: object = self._codec.encode(value)
+            if not isinstance(data, bytes):
+                raise TypeError(f"the codec's encode() returned {type(data).__name__} instead of bytes")
+        except Exception as error:
+            raise self._invalid(whole_key, "the new value", error, "nothing was written") from error
+        return data
+
+    def decode(self, whole_key: bytes, data: bytes) -> T:
+        """Return the object that `data` encodes. Raises InvalidValue if it doesn't match the type."""
+        try:
+            return self._codec.decode(data)
+        except Exception as error:
+            raise self._invalid(whole_key, "the stored value", error, "overwrite it, or adapt the type") from error
+
+    def holds(self, found: KeyValue, value: T) -> bool:
+        """Return whether `found` holds an object equal to `value`, even if it was stored by an older type."""
+        return self.encode(found.key, value) == found.value or self.decode(found.key, found.value) == value
+
+    def value(self, found: KeyValue | None) -> T | None:
+        """Return the object of a read's result, or None if the key was absent."""
+        return None if found is None else self.decode(found.key, found.value)
+
+    def entry(self, found: KeyValue) -> Entry[T]:
+        """Return the Entry for a read's result."""
+        return Entry(self.short_key(found.key), self.decode(found.key, found.value), found.version)
+
+    def change(self, raw: Change) -> EntryChange[T]:
+        """Return the EntryChange for a watch's change."""
+        value = None if raw.value is None else self.decode(raw.key, raw.value)
+        return EntryChange(raw.kind, self.short_key(raw.key), value, raw.version, raw, self)
+
+    def _invalid(self, whole_key: bytes, which: str, error: Exception, advice: str) -> InvalidValue:
+        """Return the InvalidValue for an error of the codec."""
+        key, path = whole_key.decode(errors="surrogateescape"), error.field if isinstance(error, FieldError) else ""
+        reason = error.reason if isinstance(error, FieldError) else str(error) or type(error).__name__
+        where = f"key {key!r:.200}, field {path!r}" if path else f"key {key!r:.200}"
+        return InvalidValue(f"{where}: {which} is not a valid {self._type_name} ({reason}); {advice}", key, path)
+
+
+def _is_codec(codec: object) -> bool:
+    """Return whether `codec` has the methods of a Codec."""
+    return all(callable(getattr(codec, name, None)) for name in ("encode", "decode"))

@@ -1,0 +1,97 @@
+"""Watches and mirrors of a collection."""
+
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Generic, Self
+
+from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.schema import EntryChange, Schema
+from aegis_replication._client.watch.mirror import Mirror
+from aegis_replication._client.watch.stream import Watch
+
+
+class CollectionWatch(Generic[T]):
+    """An iterator over the changes of a collection. Create one with `Collection.watch`.
+
+    If a change has an invalid value, the iteration raises InvalidValue, and may continue with the next change.
+    """
+
+    def __init__(self, watch: Watch, schema: Schema[T]) -> None:
+        self._watch, self._schema = watch, schema
+
+    @property
+    def cursor(self) -> str:
+        """The value of `since=` that resumes after the delivered changes."""
+        return self._watch.cursor
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether the watch has started, and all initial keys have been delivered."""
+        return self._watch.is_synced
+
+    async def close(self) -> None:
+        """End the iteration. Leaving the block calls this method."""
+        await self._watch.close()
+
+    async def __aenter__(self) -> Self:
+        await self._watch.__aenter__()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._watch.__aexit__(*error)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> EntryChange[T]:
+        return self._schema.change(await self._watch.__anext__())
+
+
+class CollectionMirror(Mapping[str, T]):
+    """A read-only mapping from a collection's keys to its objects. Create one with `Collection.mirror`.
+
+    Each lookup decodes a new object, so changing it affects no other reader. An invalid value raises InvalidValue when
+    it is read, and doesn't stop the mirror.
+    """
+
+    def __init__(self, mirror: Mirror, schema: Schema[T]) -> None:
+        self._mirror, self._schema = mirror, schema
+
+    @property
+    def is_current(self) -> bool:
+        """False while the cluster is unreachable or the keys are being reloaded, and after the block."""
+        return self._mirror.is_current
+
+    async def changed(self, *, timeout: float | None = None) -> bool:
+        """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
+        return await self._mirror.changed(timeout=timeout)
+
+    def items(self) -> ItemsView[str, T]:
+        """Return a copy of the keys and objects, in key order."""
+        schema = self._schema
+        return {schema.short_key(key): schema.decode(key, data) for key, data in self._mirror.items()}.items()
+
+    def values(self) -> ValuesView[T]:
+        """Return a copy of the objects, in key order."""
+        return dict(self.items()).values()
+
+    def __getitem__(self, key: str) -> T:
+        name = self._schema.whole_key(key)
+        if (data := self._mirror.get(name)) is None:
+            raise KeyError(key)
+        return self._schema.decode(name, data)
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str) and self._schema.whole_key(key) in self._mirror
+
+    def __iter__(self) -> Iterator[str]:
+        return map(self._schema.short_key, self._mirror)
+
+    def __len__(self) -> int:
+        return len(self._mirror)
+
+    async def __aenter__(self) -> Self:
+        await self._mirror.__aenter__()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._mirror.__aexit__(*error)

@@ -1,0 +1,112 @@
+"""A collection inside a batch, a snapshot or a transaction."""
+
+from collections.abc import AsyncIterator, Iterable
+from typing import Generic, Self
+
+from aegis_replication._base.arguments import several
+from aegis_replication._client.batch import WriteBatch
+from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.schema import Entry, Schema
+from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.sharding.snapshot import Snapshot
+from aegis_replication._client.transactions.transaction import Transaction
+
+
+class CollectionBatch(Generic[T]):
+    """Adds a collection's writes to a batch, which sends them at its commit. Create one with `Collection.within`."""
+
+    def __init__(self, batch: WriteBatch, schema: Schema[T]) -> None:
+        self._batch, self._schema = batch, schema
+
+    def require(self, key: str, *, expect_version: int) -> Self:
+        """Apply the batch only if `key` has the version `expect_version`; 0 means that it must be absent."""
+        self._batch.require(self._schema.whole_key(key), expect_version=expect_version)
+        return self
+
+    def put(self, key: str, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> Self:
+        """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
+        name = self._schema.whole_key(key)
+        self._batch.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
+        return self
+
+    def delete(self, key: str) -> Self:
+        """Remove `key`."""
+        self._batch.delete(self._schema.whole_key(key))
+        return self
+
+
+class CollectionReader(Generic[T]):
+    """Reads a collection in a snapshot or a transaction. Create one with `Collection.within`."""
+
+    def __init__(self, source: Snapshot | Transaction, schema: Schema[T]) -> None:
+        self._source, self._schema = source, schema
+
+    async def get(self, key: str) -> T | None:
+        """Return the object at `key`, or None if the key is absent."""
+        return self._schema.value(await self._source.get(self._schema.whole_key(key)))
+
+    async def get_entry(self, key: str) -> Entry[T] | None:
+        """Return the object at `key` with its version, or None if the key is absent."""
+        found = await self._source.get(self._schema.whole_key(key))
+        return None if found is None else self._schema.entry(found)
+
+    async def get_many(self, keys: Iterable[str]) -> list[T | None]:
+        """Return the object at each of `keys`, in their order; None for absent ones."""
+        names = [self._schema.whole_key(key) for key in several("keys", keys)]
+        return [self._schema.value(found) for found in await self._source.get_many(names)]
+
+    async def scan(
+        self,
+        *,
+        prefix: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        limit: int = 1_000,
+        reverse: bool = False,
+    ) -> AsyncIterator[Entry[T]]:
+        """Iterate over the entries in key order. The arguments are those of `Collection.scan`."""
+        async for found in self._source.scan(**self._schema.bounds(prefix, start, end), limit=limit, reverse=reverse):
+            yield self._schema.entry(found)
+
+    async def count(self, *, prefix: str | None = None, start: str | None = None, end: str | None = None) -> int:
+        """Return the number of keys in the collection, or in a range of it."""
+        return await self._source.count(**self._schema.bounds(prefix, start, end))
+
+
+class CollectionTransaction(CollectionReader[T]):
+    """Reads and writes a collection in a transaction. Create one with `Collection.within`."""
+
+    def __init__(self, transaction: Transaction, schema: Schema[T]) -> None:
+        super().__init__(transaction, schema)
+        self._transaction = transaction
+
+    async def put(self, key: str, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+        """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
+        name = self._schema.whole_key(key)
+        await self._transaction.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
+
+    async def delete(self, key: str) -> None:
+        """Remove `key` when the transaction commits."""
+        await self._transaction.delete(self._schema.whole_key(key))
+
+    async def cas(
+        self,
+        key: str,
+        new: T | None,
+        *,
+        expect: T | None = None,
+        expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
+    ) -> bool:
+        """Compare and set as in `Collection.cas`, and return whether the commit is going to set the key."""
+        name, stored = self._schema.whole_key(key), None
+        data = None if new is None else self._schema.encode(name, new)
+        if expect is not None:
+            found = await self._transaction.get(name)
+            if found is None or not self._schema.holds(found, expect):
+                return False
+            stored = found.value
+        return await self._transaction.cas(
+            name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease
+        )

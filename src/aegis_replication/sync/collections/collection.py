@@ -1,0 +1,201 @@
+"""Collection, a typed view of the keys under a prefix.
+
+Written by `make sync` (tools/make_sync.py) from the async twins: change those.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Generic, Protocol, Unpack, overload
+
+from aegis_replication._base.arguments import several
+from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.schema import Entry, Schema
+from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.options import ReadOptions, WriteOptions
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import KeyValue, Swap
+from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
+from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
+from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
+from aegis_replication.sync.watch import Mirror, Watch
+
+
+class Collection(Generic[T]):
+    """The objects of one type under a key prefix. Create one with `db.collection()`.
+
+        orders = db.collection("orders/", Order)
+        orders.put("17", Order("teapot"))
+        order = orders.get("17")
+
+    Keys are text without the prefix. The calls have the guarantees, options and errors of the Client's calls of the
+    same name. If a new or a stored value doesn't match the type, they raise InvalidValue.
+    """
+
+    def __init__(self, client: "_Client", schema: Schema[T]) -> None:
+        self._client, self._schema = client, schema
+
+    def __repr__(self) -> str:
+        return f"<Collection {self._schema!r}>"
+
+    def key(self, key: str) -> bytes:
+        """Return `key` with the collection's prefix, for calls such as `db.ttl` and `db.touch`."""
+        return self._schema.whole_key(key)
+
+    # --- reads ---
+
+    def get(self, key: str, **options: Unpack[ReadOptions]) -> T | None:
+        """Return the object at `key`, or None if the key is absent."""
+        return self._schema.value(self._client.get(self.key(key), **options))
+
+    def get_entry(self, key: str, **options: Unpack[ReadOptions]) -> Entry[T] | None:
+        """Return the object at `key` with its version, or None if the key is absent."""
+        found = self._client.get(self.key(key), **options)
+        return None if found is None else self._schema.entry(found)
+
+    def get_many(self, keys: Iterable[str], **options: Unpack[ReadOptions]) -> list[T | None]:
+        """Return the object at each of `keys`, in their order; None for absent ones."""
+        names = [self.key(key) for key in several("keys", keys)]
+        return [self._schema.value(found) for found in self._client.get_many(names, **options)]
+
+    def scan(
+        self,
+        *,
+        prefix: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        limit: int = 1_000,
+        reverse: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> Iterator[Entry[T]]:
+        """Iterate over the entries in bytewise key order, fetching `limit` at a time.
+
+        `prefix`, or `start` (inclusive) and `end` (exclusive), select a range within the collection.
+        """
+        bounds = self._schema.bounds(prefix, start, end)
+        for found in self._client.scan(**bounds, limit=limit, reverse=reverse, **options):
+            yield self._schema.entry(found)
+
+    def count(
+        self,
+        *,
+        prefix: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> int:
+        """Return the number of keys in the collection, or in a range of it that is given as in `scan`."""
+        return self._client.count(**self._schema.bounds(prefix, start, end), **options)
+
+    # --- writes ---
+
+    def put(
+        self,
+        key: str,
+        value: T,
+        *,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> int:
+        """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`."""
+        name = self.key(key)
+        return self._client.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease, **options)
+
+    def cas(
+        self,
+        key: str,
+        new: T | None,
+        *,
+        expect: T | None = None,
+        expect_version: int | None = None,
+        ttl: float | None = None,
+        lease: LeaseLike | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> Swap:
+        """Compare and set: set `key` to `new` if it has the version `expect_version`, or an object equal to `expect`.
+
+        `new=None` removes the key, and `expect_version=0` requires it to be absent. The result is truthy if the key was
+        set. Equal objects may be stored as different bytes, so `expect` costs an extra read with its own `timeout`.
+        """
+        name, stored = self.key(key), None
+        data = None if new is None else self._schema.encode(name, new)
+        if expect is not None:
+            found = self._client.get(name, consistency="quorum", timeout=options.get("timeout"))
+            if found is None or not self._schema.holds(found, expect):
+                return Swap(False, 0 if found is None else found.version)
+            stored = found.value
+        return self._client.cas(
+            name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
+        )
+
+    def delete(self, key: str, **options: Unpack[WriteOptions]) -> int:
+        """Remove `key`, and return the version that it had; 0 if it was absent."""
+        return self._client.delete(self.key(key), **options)
+
+    # --- changes ---
+
+    def watch(
+        self,
+        key: str | None = None,
+        *,
+        prefix: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        initial: bool = False,
+        since: str | None = None,
+        timeout: float | None = None,
+    ) -> CollectionWatch[T]:
+        """Return the stream of changes of the collection, of `key`, or of a range that is given as in `scan`.
+
+            with orders.watch(initial=True) as changes:
+                for change in changes:
+                    print(change.kind, change.key, change.value)
+
+        With `initial`, the existing keys come first. `since` resumes at the cursor of a watch of the same keys.
+        """
+        if key is not None and (prefix, start, end) != (None, None, None):
+            raise InvalidArgument("key= can't be combined with prefix=, start= or end=: give one or the other")
+        keys = self._schema.bounds(prefix, start, end) if key is None else {"key": self.key(key)}
+        return CollectionWatch(self._client.watch(**keys, initial=initial, since=since, timeout=timeout), self._schema)
+
+    def mirror(self, prefix: str = "", *, timeout: float | None = None) -> CollectionMirror[T]:
+        """Return a mapping of the collection, or of its keys with `prefix`, that stays current during its block."""
+        return CollectionMirror(self._client.mirror(self.key(prefix), timeout=timeout), self._schema)
+
+    # --- batches, transactions and snapshots ---
+
+    @overload
+    def within(self, scope: Transaction) -> CollectionTransaction[T]: ...
+    @overload
+    def within(self, scope: WriteBatch) -> CollectionBatch[T]: ...
+    @overload
+    def within(self, scope: Snapshot) -> CollectionReader[T]: ...
+    def within(self, scope: object) -> CollectionBatch[T] | CollectionReader[T]:
+        """Return this collection as part of a transaction, a batch or a snapshot.
+
+            with db.transaction() as tx:
+                orders.within(tx).put("17", Order("teapot"))
+
+        One scope may serve several collections, and plain keys too.
+        """
+        if isinstance(scope, Transaction):
+            return CollectionTransaction(scope, self._schema)
+        if isinstance(scope, WriteBatch):
+            return CollectionBatch(scope, self._schema)
+        if isinstance(scope, Snapshot):
+            return CollectionReader(scope, self._schema)
+        kind = f"{type(scope).__module__}.{type(scope).__name__}"
+        raise InvalidArgument(f"within() got a {kind}: give a transaction, batch or snapshot of the same client")
+
+
+class _Client(Protocol):
+    """The calls of Client that a collection makes."""
+
+    def get(self, *args: Any, **options: Any) -> KeyValue | None: ...
+    def get_many(self, *args: Any, **options: Any) -> list[KeyValue | None]: ...
+    def count(self, *args: Any, **options: Any) -> int: ...
+    def put(self, *args: Any, **options: Any) -> int: ...
+    def cas(self, *args: Any, **options: Any) -> Swap: ...
+    def delete(self, *args: Any, **options: Any) -> int: ...
+    def scan(self, *args: Any, **options: Any) -> Iterator[KeyValue]: ...
+    def watch(self, *args: Any, **options: Any) -> Watch: ...
+    def mirror(self, *args: Any, **options: Any) -> Mirror: ...
