@@ -16,7 +16,7 @@ NAMES = sorted({name for row in ROWS for name in re.findall(r"`(aegis_replicatio
 
 def test_every_row_says_what_is_here_or_that_nothing_is() -> None:
     silent = [
-        row[1] for row in ROWS if row[1].strip() != "the crate" and "`" not in row[2] and "not offered" not in row[2]
+        row[1] for row in ROWS if row[1].strip() != "The crate" and "`" not in row[2] and "not offered" not in row[2]
     ]
 
     assert not silent

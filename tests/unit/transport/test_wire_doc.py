@@ -60,7 +60,7 @@ def dumps() -> list[bytes]:
 
 
 def test_the_table_of_kinds_is_complete_and_right() -> None:
-    assert table("| kind | name |") == KINDS
+    assert table("| Kind | Name |") == KINDS
 
 
 def test_the_table_of_statuses_is_complete_and_right() -> None:
@@ -69,13 +69,13 @@ def test_the_table_of_statuses_is_complete_and_right() -> None:
              "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED",
              "COMPACTED", "LEASE_NOT_FOUND")  # fmt: skip
 
-    assert table("| status | name |") == {name: vars(wire)[name] for name in names}
+    assert table("| Status | Name |") == {name: vars(wire)[name] for name in names}
 
 
 def test_the_table_of_limits_is_complete_and_right() -> None:
     limits = {name: getattr(Limits(), name) for name in Limits.__struct_fields__}
 
-    assert table("| limit | bytes |") == {
+    assert table("| Limit | Bytes |") == {
         "HELLO_BYTES_MAX": wire.HELLO_BYTES_MAX,
         "PIECE_BYTES": wire.PIECE_BYTES,
         **limits,
@@ -83,7 +83,7 @@ def test_the_table_of_limits_is_complete_and_right() -> None:
 
 
 def test_the_table_of_the_handshake_names_each_field_in_order() -> None:
-    rows = PAGE[PAGE.index("| field | meaning |") :].split("\n\n", 1)[0].splitlines()[2:]
+    rows = PAGE[PAGE.index("| Field | Meaning |") :].split("\n\n", 1)[0].splitlines()[2:]
 
     names = [name.strip() for row in rows for name in row.strip("|").split("|")[0].split(",")]
 
@@ -141,13 +141,13 @@ async def test_a_node_answers_the_dump_as_the_page_says(sandbox: Any) -> None:
 @pytest.mark.parametrize(
     "claim",
     [
-        "8,192 in all and 4,096 from one address",
-        "| a client's requests without a reply | 1,024 |",
-        "| replies that a client doesn't read | 1 MiB |",
-        "| the same | 32 MiB |",
+        "8,192 connections, of which 4,096 may come from one address",
+        "| unanswered requests | 1,024 |",
+        "| unread replies | 1 MiB |",
+        "| unread replies | 32 MiB |",
         "| requests above 64 KiB, of all clients together | 32 MiB |",
-        "| time from a packet's first byte to its last | 10 seconds |",
-        "| time in which a client takes none of its replies | 30 seconds |",
+        "| time to receive one packet | 10 seconds |",
+        "| time without reading any reply | 30 seconds |",
         "| time without a request | 10 minutes |",
     ],
 )
