@@ -1,11 +1,15 @@
 """An event loop in a thread of its own, on which other threads and event loops run coroutines."""
 
 import asyncio
+import concurrent.futures
 import os
 import sys
 import threading
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Final, TypeVar
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any, Final, Generic, TypeVar
 
 from aegis_replication._base.forks import belongs_to_parent
 from aegis_replication.errors import OutcomeUnknown, Unavailable
@@ -13,6 +17,42 @@ from aegis_replication.errors import OutcomeUnknown, Unavailable
 T = TypeVar("T")
 
 ITEMS_AT_A_TIME: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
+
+
+class _Job(Generic[T]):
+    """A coroutine for which a thread waits. A plain lock costs much less than a `concurrent.futures.Future`."""
+
+    __slots__ = ("_context", "_running", "_task", "_work")
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self._work, self._context = work, copy_context()
+        self._task: asyncio.Task[T] | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start the coroutine in the context of the waiting thread. Only the loop's thread may call this."""
+        self._task = loop.create_task(self._work, context=self._context)
+        self._task.add_done_callback(self._on_done)
+
+    def _on_done(self, _: object) -> None:
+        """Wake the waiting thread."""
+        self._running.release()
+
+    def cancel(self) -> None:
+        """Cancel the coroutine. Only the loop's thread may call this."""
+        if self._task is None:
+            self._work.close()
+        else:
+            self._task.cancel()
+
+    def wait(self) -> T:
+        """Block until the coroutine has ended, and return its result."""
+        self._running.acquire()
+        assert self._task is not None, "a job has ended without a task"
+        if self._task.cancelled():
+            raise concurrent.futures.CancelledError
+        return self._task.result()
 
 
 class LoopThread:
@@ -26,6 +66,8 @@ class LoopThread:
         self._ready = threading.Event()
         self._stop: asyncio.Event
         self._thread = threading.Thread()  # replaced by each start
+        self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
+        self._is_notified = False  # whether the loop is about to call `_start_jobs`
 
     @property
     def is_alive(self) -> bool:
@@ -37,6 +79,7 @@ class LoopThread:
         if sys.is_finalizing():
             raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
         self._ready.clear()
+        self._is_notified = False
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
         self._ready.wait()
@@ -62,16 +105,33 @@ class LoopThread:
             if os.getpid() != self._process:
                 raise belongs_to_parent(self._process)
             raise Unavailable("its thread has ended: open it again")
-        running = asyncio.run_coroutine_threadsafe(work, self.loop)
+        job = _Job(work)
         try:
-            return running.result()
+            self._jobs.append(job)
+            if not self._is_notified:  # one system call wakes the loop for all threads
+                self._is_notified = True
+                self.loop.call_soon_threadsafe(self._start_jobs)
+            return job.wait()
         except OutcomeUnknown as error:
             if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
                 error.settler = lambda timeout: self.call(settler(timeout))
             raise
         except BaseException:  # Ctrl-C here ends the work there, too
-            running.cancel()
+            with suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self._cancel, job)
             raise
+
+    def _start_jobs(self) -> None:
+        """Start the jobs that threads have queued."""
+        self._is_notified = False  # cleared first, so that a job which this loop misses notifies again
+        jobs = self._jobs
+        while jobs:
+            jobs.popleft().start(self.loop)
+
+    def _cancel(self, job: _Job[Any]) -> None:
+        """Cancel a job. Its thread may have been interrupted before it woke the loop for the other jobs."""
+        self._start_jobs()
+        job.cancel()
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something on the loop; do nothing if the thread isn't alive.
