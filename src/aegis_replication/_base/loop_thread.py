@@ -5,10 +5,12 @@ import concurrent.futures
 import os
 import sys
 import threading
+from _thread import LockType
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from aegis_replication._base.forks import belongs_to_parent
@@ -17,42 +19,7 @@ from aegis_replication.errors import OutcomeUnknown, Unavailable
 T = TypeVar("T")
 
 ITEMS_AT_A_TIME: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
-
-
-class _Job(Generic[T]):
-    """A coroutine for which a thread waits. A plain lock costs much less than a `concurrent.futures.Future`."""
-
-    __slots__ = ("_context", "_running", "_task", "_work")
-
-    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
-        self._work, self._context = work, copy_context()
-        self._task: asyncio.Task[T] | None = None
-        self._running = threading.Lock()
-        self._running.acquire()
-
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the coroutine in the context of the waiting thread. Only the loop's thread may call this."""
-        self._task = loop.create_task(self._work, context=self._context)
-        self._task.add_done_callback(self._on_done)
-
-    def _on_done(self, _: object) -> None:
-        """Wake the waiting thread."""
-        self._running.release()
-
-    def cancel(self) -> None:
-        """Cancel the coroutine. Only the loop's thread may call this."""
-        if self._task is None:
-            self._work.close()
-        else:
-            self._task.cancel()
-
-    def wait(self) -> T:
-        """Block until the coroutine has ended, and return its result."""
-        self._running.acquire()
-        assert self._task is not None, "a job has ended without a task"
-        if self._task.cancelled():
-            raise concurrent.futures.CancelledError
-        return self._task.result()
+RELAY_SECONDS: Final = 0.02  # the longest that a stalled or interrupted thread can delay the calls of other threads
 
 
 class LoopThread:
@@ -68,6 +35,7 @@ class LoopThread:
         self._thread = threading.Thread()  # replaced by each start
         self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
         self._is_notified = False  # whether the loop is about to call `_start_jobs`
+        self._relay = _Relay()
 
     @property
     def is_alive(self) -> bool:
@@ -79,7 +47,7 @@ class LoopThread:
         if sys.is_finalizing():
             raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
         self._ready.clear()
-        self._is_notified = False
+        self._is_notified, self._relay = False, _Relay()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
         self._ready.wait()
@@ -108,30 +76,54 @@ class LoopThread:
         job = _Job(work)
         try:
             self._jobs.append(job)
-            if not self._is_notified:  # one system call wakes the loop for all threads
-                self._is_notified = True
-                self.loop.call_soon_threadsafe(self._start_jobs)
-            return job.wait()
-        except OutcomeUnknown as error:
-            if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
-                error.settler = lambda timeout: self.call(settler(timeout))
-            raise
+            self._notify()
+            job.wait()
+            if not self._relay.wake_next() and self._jobs:
+                with suppress(RuntimeError):  # the loop has been closed since
+                    self._notify()
         except BaseException:  # Ctrl-C here ends the work there, too
             with suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._cancel, job)
             raise
+        try:
+            return job.result()
+        except OutcomeUnknown as error:
+            if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
+                error.settler = lambda timeout: self.call(settler(timeout))
+            raise
+
+    def _notify(self) -> None:
+        """Wake the loop for the queued jobs. During a relay its last thread does that, so the jobs form one batch."""
+        if not self._is_notified and not self._relay.is_running:
+            self._is_notified = True
+            self.loop.call_soon_threadsafe(self._start_jobs)
 
     def _start_jobs(self) -> None:
-        """Start the jobs that threads have queued."""
-        self._is_notified = False  # cleared first, so that a job which this loop misses notifies again
-        jobs = self._jobs
-        while jobs:
-            jobs.popleft().start(self.loop)
+        """Start the queued jobs, each in the context of its thread."""
+        self._is_notified = False  # cleared first, so that a job which this call misses notifies again
+        while self._jobs:
+            job = self._jobs.popleft()
+            job.task = self.loop.create_task(job.work, context=job.context)
+            job.task.add_done_callback(partial(self._on_done, job.blocker), context=job.context)
 
-    def _cancel(self, job: _Job[Any]) -> None:
+    def _on_done(self, blocker: LockType, _: object) -> None:
+        """Add the thread of a finished job to the relay."""
+        if not self._relay.blockers:
+            self.loop.call_later(RELAY_SECONDS, self._replace_relay)
+        self._relay.add(blocker)
+
+    def _replace_relay(self) -> None:
+        """Do whatever the relay has left undone, in case one of its threads has stalled, and begin a new relay."""
+        relay, self._relay = self._relay, _Relay()
+        for blocker in relay.blockers:
+            _unblock(blocker)
+        self._start_jobs()
+
+    def _cancel(self, job: "_Job[Any]") -> None:
         """Cancel a job. Its thread may have been interrupted before it woke the loop for the other jobs."""
         self._start_jobs()
-        job.cancel()
+        if job.task is not None:
+            job.task.cancel()
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something on the loop; do nothing if the thread isn't alive.
@@ -170,6 +162,69 @@ class LoopThread:
         if self.is_alive:
             self.loop.call_soon_threadsafe(self._stop.set)
             self._thread.join()
+
+
+class _Job(Generic[T]):
+    """A coroutine for which a thread waits. A plain lock costs much less than a `concurrent.futures.Future`."""
+
+    __slots__ = ("blocker", "context", "task", "work")
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self.work, self.context = work, copy_context()
+        self.task: asyncio.Task[T] | None = None
+        self.blocker = threading.Lock()  # released when the task is done
+        self.blocker.acquire()
+
+    def wait(self) -> None:
+        """Block until the task is done."""
+        self.blocker.acquire()
+
+    def result(self) -> T:
+        """Return the result of the finished task, or raise its error."""
+        assert self.task is not None, "a job has ended without a task"
+        if self.task.cancelled():
+            raise concurrent.futures.CancelledError
+        return self.task.result()
+
+
+class _Relay:
+    """Wakes the threads of finished jobs one at a time: each thread wakes the next.
+
+    Threads that are woken together block again on the GIL, which doubles the number of context switches.
+    """
+
+    __slots__ = ("_waiting", "blockers", "is_running")
+
+    def __init__(self) -> None:
+        self.blockers: list[LockType] = []  # all that were added
+        self._waiting: deque[LockType] = deque()
+        self.is_running = False  # whether a thread was woken and hasn't called `wake_next` yet
+
+    def add(self, blocker: LockType) -> None:
+        """Wake the thread that waits for `blocker`, after the threads that were added earlier."""
+        self.blockers.append(blocker)
+        self._waiting.append(blocker)
+        if not self.is_running:
+            self.wake_next()
+
+    def wake_next(self) -> bool:
+        """Wake the next thread, and return whether there was one."""
+        self.is_running = False  # cleared first, so that a concurrent `add` leaves no thread behind
+        try:
+            blocker = self._waiting.popleft()
+        except IndexError:
+            return False
+        self.is_running = True
+        _unblock(blocker)
+        return True
+
+
+def _unblock(blocker: LockType) -> None:
+    """Release `blocker` unless it is released already."""
+    try:
+        blocker.release()
+    except RuntimeError:
+        pass
 
 
 async def _take_some(items: AsyncIterator[T]) -> list[T]:
