@@ -20,21 +20,12 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+from usage import cpu_seconds
+
 from aegis_replication._tools.harness.processes import free_ports
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 300.0
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the user and system time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def peak_resident_bytes(pid: int) -> int:
-    """Return the most memory that a process has had in RAM since it started, mapped files included."""
-    return 1024 * int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
 
 
 class Servers(ABC):
