@@ -10,8 +10,8 @@ from heapq import merge
 from typing import Any
 from weakref import ref
 
-from sortedcontainers import SortedSet  # type: ignore[import-untyped]
-
+from aegis_replication.state_machine._large_dict import LargeDict
+from aegis_replication.state_machine.sorted_keys import SortedKeys
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored
 
 
@@ -23,14 +23,14 @@ class FrozenMap:
 
     __slots__ = ("__weakref__", "_before", "_gone", "_items", "_keys", "_last")
 
-    def __init__(self, items: dict[bytes, Stored], keys: Any, after: bytes | None = None) -> None:
+    def __init__(self, items: LargeDict[Stored], keys: Any, after: bytes | None = None) -> None:
         """If `after` is given, the copy holds only greater keys."""
         # The live map.
         self._items, self._keys = items, keys
-        # The former items of keys that were written since, and that no piece holds yet; None for keys that were absent.
-        self._before: dict[bytes, Stored | None] = {}
+        # The former items of keys that were written since, and that no piece holds yet; () for keys that were absent.
+        self._before: LargeDict[Stored | tuple[()]] = LargeDict()
         # Those among these keys that were deleted since, and perhaps set again.
-        self._gone: Any = SortedSet()
+        self._gone = SortedKeys()
         # The last key that a piece holds. Invariant: `_before` has no key up to it.
         self._last = after
 
@@ -38,23 +38,26 @@ class FrozenMap:
         """Keep the item of `key`, which is about to be written, or deleted if `is_leaving`."""
         if self._last is not None and key <= self._last:
             return
-        before = self._before
-        if key not in before:
-            before[key] = self._items.get(key)
-        if is_leaving and before[key] is not None:
+        before = self._before.get(key)
+        if before is None:
+            before = self._items.get(key) or ()
+            self._before.put(key, before)
+        if is_leaving and before and key not in self._gone:
             self._gone.add(key)
 
     def pieces(self, piece_bytes: int) -> Iterator[list[Row]]:
         """Yield lists of rows. Each list ends with the row that brings its size to `piece_bytes`."""
         lines: list[Any] = []
+        pop_before, get_current = self._before.pop, self._items.get
         while True:
             size = 0
             for key in self._remaining():
                 if key == self._last:
                     continue  # a key that was deleted and set again comes twice
                 self._last = key
-                stored = self._before.pop(key) if key in self._before else self._items[key]
-                if stored is None:
+                if (stored := pop_before(key)) is None:
+                    stored = get_current(key)
+                if not stored:
                     continue
                 lines.append((key, *stored))
                 size += len(key) + len(stored[0]) + ROW_OVERHEAD_BYTES
@@ -84,7 +87,7 @@ class FrozenMaps:
         # Empty most of the time. The map's owner looks here before each write.
         self.alive: list[ref[FrozenMap]] = []
 
-    def freeze(self, items: dict[bytes, Stored], keys: Any, after: bytes | None) -> FrozenMap:
+    def freeze(self, items: LargeDict[Stored], keys: Any, after: bytes | None) -> FrozenMap:
         """Return a new copy of the map as it is now, without the keys up to `after`."""
         frozen = FrozenMap(items, keys, after)
         self.alive.append(ref(frozen, self.alive.remove))

@@ -1,33 +1,35 @@
-"""The ordered store in memory: a dict of items and a sorted index of their keys."""
+"""The ordered store in memory: a map of items and a sorted index of their keys."""
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import tee
+from typing import cast
 
 from aegis_replication.errors import ProtocolError
+from aegis_replication.state_machine._large_dict import LargeDict
 from aegis_replication.state_machine.frozen_map import FrozenMaps
 from aegis_replication.state_machine.sorted_keys import SortedKeys
 from aegis_replication.state_machine.store import Row, Stored
 
 
 class MemoryStore:
-    """An OrderedStore in memory. Overwriting a key changes only the dict, not the index."""
+    """An OrderedStore in memory. Overwriting a key changes only the map, not the index."""
 
     __slots__ = ("_frozen", "_items", "_keys", "get")
 
     def __init__(self) -> None:
-        self._install({}, SortedKeys())
+        self._install(LargeDict(), SortedKeys())
 
-    def _install(self, items: dict[bytes, Stored], keys: SortedKeys) -> None:
+    def _install(self, items: LargeDict[Stored], keys: SortedKeys) -> None:
         """Replace the contents. Open snapshots keep the previous containers, which no longer change."""
         # Invariant: _keys holds exactly the keys of _items.
         self._items, self._keys = items, keys
         # The open snapshots. They are told of each key before it changes.
         self._frozen = FrozenMaps()
-        # The dict's own method saves each read a call.
+        # Binding the map's method saves each read a call.
         self.get: Callable[[bytes], Stored | None] = items.get
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._keys)
 
     def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys of a range."""
@@ -39,32 +41,28 @@ class MemoryStore:
     ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over the keys and items of a range."""
         keys, lookups = tee(self.keys(start, end, reverse=reverse))
-        return zip(keys, map(self._items.__getitem__, lookups), strict=True)
+        return zip(keys, cast("Iterator[Stored]", map(self.get, lookups)), strict=True)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in a range, in logarithmic time."""
         first: int = self._keys.bisect_left(start)
-        after: int = len(self._items) if end is None else self._keys.bisect_left(end)
+        after: int = len(self._keys) if end is None else self._keys.bisect_left(end)
         return max(after - first, 0)
 
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
         if self._frozen.alive:
             self._frozen.keep(key)
-        items = self._items
-        if key in items:
-            previous = items[key]
-        else:
-            previous = None
+        previous = self._items.put(key, item)
+        if previous is None:
             self._keys.add(key)
-        items[key] = item
         return previous
 
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
         if self._frozen.alive:
             self._frozen.keep(key, is_leaving=True)
-        previous = self._items.pop(key, None)
+        previous = self._items.pop(key)
         if previous is not None:
             self._keys.remove(key)
         return previous
@@ -75,7 +73,7 @@ class MemoryStore:
         if self._frozen.alive:
             for key in keys:
                 self._frozen.keep(key, is_leaving=True)
-        return list(zip(keys, map(self._items.pop, keys), strict=True))
+        return list(zip(keys, cast("Iterator[Stored]", map(self._items.pop, keys)), strict=True))
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces. Items are copied on write."""
@@ -84,11 +82,10 @@ class MemoryStore:
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically, yielding after each piece. Raises ProtocolError unless the keys ascend."""
-        items: dict[bytes, Stored] = {}
-        keys = SortedKeys()
+        items, keys = LargeDict[Stored](), SortedKeys()
         for rows in pieces:
             for row in rows:
-                items[row[0]] = row[1:]
+                items.put(row[0], row[1:])
             try:
                 keys.append_sorted([row[0] for row in rows])
             except ValueError as error:

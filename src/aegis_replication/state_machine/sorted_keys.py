@@ -5,9 +5,11 @@ from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
+from aegis_replication.state_machine._large_dict import untracked
+
 
 class SortedKeys(SortedList):  # type: ignore[misc]
-    """A SortedList of keys.
+    """A SortedList of keys whose blocks the garbage collector doesn't visit.
 
     SortedList keeps its values in the blocks `_lists`, and the last value of each block in `_maxes`. It makes `_index`,
     which finds positions, again when that is empty.
@@ -39,9 +41,19 @@ class SortedKeys(SortedList):  # type: ignore[misc]
         size: int = self._load
         for first in range(0, len(keys), size):
             block = keys[first : first + size]
-            self._lists.append(block)
+            self._lists.append(untracked(block))
             self._maxes.append(block[-1])
         self._forget_index(len(keys))
+
+    def _expand(self, number: int) -> None:
+        """Split a block that has grown too large, as SortedList does, and untrack both halves."""
+        blocks = self._lists
+        if len(blocks[number]) > 2 * self._load:
+            super()._expand(number)
+            untracked(blocks[number])
+            untracked(blocks[number + 1])
+        elif self._index:
+            super()._expand(number)
 
     def _forget_index(self, added: int) -> None:
         """Add `added` to the length, and invalidate the positional index."""

@@ -1,0 +1,104 @@
+"""A large memory store gives neither the garbage collector nor a resize much to do at once."""
+
+import gc
+import sys
+import tracemalloc
+from random import Random
+
+import pytest
+
+from aegis_replication.state_machine import _large_dict
+from aegis_replication.state_machine._large_dict import LargeDict
+from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.memory_store import MemoryStore
+
+KEYS = 30_000
+
+
+def fill(store, count, seed=0):
+    random = Random(seed)
+    for version in range(count):
+        store.put(random.randbytes(8), (b"value", version))
+    return store
+
+
+def references_visited(*roots):
+    """Return how many references a full collection follows from `roots`, without those of classes and functions."""
+    visited, seen, stack = 0, set(), list(roots)
+    while stack:
+        each = stack.pop()
+        if gc.is_tracked(each) and id(each) not in seen and not callable(each):
+            seen.add(id(each))
+            stack += (referents := gc.get_referents(each))
+            visited += len(referents)
+    return visited
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_large_dict_behaves_like_a_dict_before_and_after_it_is_segmented(seed, monkeypatch):
+    monkeypatch.setattr(_large_dict, "_UNSEGMENTED_KEYS_MAX", 50)
+    random, large, model = Random(seed), LargeDict(), {}
+
+    for number in range(3000):
+        key = b"%d" % random.randrange(1 + number // 10)
+        if random.random() < 0.7:
+            assert large.put(key, (number,)) == model.get(key)
+            model[key] = (number,)
+        else:
+            assert large.pop(key) == model.pop(key, None)
+        assert len(large) == len(model)
+
+    assert len(model) > 50
+    assert {key: large.get(key) for key in model} == model
+    assert large.get(b"absent") is None
+
+
+def test_deleted_keys_leave_their_space_to_new_ones():
+    large = LargeDict()
+
+    for number in range(1000):
+        large.put(b"%d" % number, number)
+        large.pop(b"%d" % (number - 10))
+
+    assert len(large._values) == 11
+
+
+def test_the_collector_visits_no_keys_of_a_store_or_its_open_snapshot_and_keeps_its_settings():
+    settings = gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)
+    store, restored = fill(MemoryStore(), KEYS), MemoryStore()
+    finish(restored.restore(store.snapshot(4096)))
+
+    snapshot = store.snapshot(4096)
+    fill(store, KEYS // 3, seed=1)
+    while store.delete_first(b"", b"\x80", 1000):
+        pass
+
+    assert references_visited(store, snapshot) < 1500
+    assert references_visited(restored) < 1500
+    assert settings == (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), gc.callbacks)
+    assert sum(map(len, snapshot)) == len(restored) == KEYS
+
+
+def test_no_write_rehashes_the_whole_store():
+    store, random, largest = fill(MemoryStore(), KEYS // 3), Random(1), 0
+
+    tracemalloc.start()
+    try:
+        for version in range(KEYS // 2):  # a single dict would double twice
+            before = tracemalloc.get_traced_memory()[0]
+            store.put(random.randbytes(8), (b"value", version))
+            largest = max(largest, tracemalloc.get_traced_memory()[0] - before)
+    finally:
+        tracemalloc.stop()
+
+    assert largest < 10 * len(store)  # the list of values takes 8 bytes for each key, and a dict over 30
+
+
+def test_a_dropped_store_is_freed_without_the_collector():
+    value = bytes(100)
+    store, references = fill(MemoryStore(), KEYS // 3), sys.getrefcount(value)
+    store.put(b"key", (value, 1))
+
+    del store
+
+    assert sys.getrefcount(value) == references
