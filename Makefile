@@ -41,7 +41,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -118,6 +118,9 @@ cost: install ## function calls, turns and packets of a write and a read
 
 bench: install ## three durable nodes on this disk under load
 	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
+
+bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd and Redis on PATH and PySyncObj
+	$(BIN)/python benchmarks/versus_python.py
 
 bench-gateway: install ## the etcd gateway's calls a second beside etcd's; needs h2load
 	bash tests/interop/install.sh $(BIN)/python etcd
