@@ -24,7 +24,7 @@ def readable(text: str) -> str:
 _REMEDIES: Final = {
     errno.ENOSPC: "free space on that disk",
     getattr(errno, "EDQUOT", errno.ENOSPC): "free space, or raise the quota",
-    errno.EROFS: "mount its file system for writing, or name another place",
+    errno.EROFS: "mount its file system read-write, or use another path",
 }
 
 
@@ -137,7 +137,7 @@ class NotLeader(Retryable):
 
     def __init__(self, group: int, leader: str | None = None, address: str | None = None) -> None:
         where = (
-            f"led by {leader}" + (f" at {address}" if address else "") + ": ask there"
+            f"led by {leader}" + (f" at {address}" if address else "") + ": send the request there"
             if leader
             else "without a leader: try again soon"
         )
@@ -222,7 +222,7 @@ class OutcomeUnknown(AegisError):
     """A write got no reply in time. It may have been applied, or may still be: call `settle` before retrying."""
 
     def __init__(self, what: str, why: str, settler: Callable[[float | None], Any] | None = None) -> None:
-        super().__init__(f"the outcome of {what} is unknown ({why}): read the state before you send it again")
+        super().__init__(f"the outcome of {what} is unknown ({why}): check whether it was applied before you retry")
         self.what, self.why = what, why
         self.settler = settler  # implements `settle`; None if the outcome can't be determined
 
@@ -236,7 +236,7 @@ class OutcomeUnknown(AegisError):
         `timeout` seconds, if the session has expired, or if the call was of another kind.
         """
         if self.settler is None:
-            raise OutcomeUnknown(self.what, f"{self.why}; it can't be settled")
+            raise OutcomeUnknown(self.what, f"{self.why}; the outcome can't be determined")
         return self.settler(timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -252,7 +252,7 @@ class NotEverywhere(AegisError):
     """
 
     def __init__(self, what: str, missing: tuple[str, ...], why: str, *, is_read: bool = False) -> None:
-        who = ", ".join(missing) or "who else shows it is unknown"
+        who = ", ".join(missing) or "the lagging voters are unknown"
         if is_read:
             text = f"not every voter has caught up yet: {who} ({why}): read with the level 'quorum' instead"
         else:
@@ -269,8 +269,13 @@ class NotEnoughNodes(NotEverywhere):
 
     def __init__(self, what: str, level: str, missing: tuple[str, ...], why: str, *, is_read: bool) -> None:
         super().__init__(what, missing, why)
-        remedy = "read with the level 'one' instead" if is_read else "the change stands, and replication continues"
-        self.args = (f"{what}: the level {level!r} lacks {', '.join(missing) or 'other nodes'} ({why}): {remedy}",)
+        remedy = "read with the level 'one' instead" if is_read else "the update was applied, and replication continues"
+        self.args = (
+            (
+                f"{what}: consistency level {level!r} was not reached without {', '.join(missing) or 'other nodes'} "
+                f"({why}): {remedy}"
+            ),
+        )
 
 
 class CommitIncomplete(NotEverywhere):
@@ -317,9 +322,9 @@ class CorruptRecord(StorageError):
     def __init__(self, path: str, offset: int, expected: str, found: str) -> None:
         self.what = readable(f"{path}: damaged at byte {offset}: expected {expected}, found {found}")
         super().__init__(
-            f"{self.what}. Nothing was changed. Put a copy back that was made after this node's last stop (an older "
-            "one loses acknowledged writes); or, while a majority of the other nodes is well, `aegis wal set-aside` "
-            "keeps the directory's files and lets the node be added anew"
+            f"{self.what}. Nothing was changed. Restore a copy made after this node last stopped (an older copy loses "
+            "acknowledged writes). Or, if the other nodes form a healthy majority, quarantine the files with `aegis "
+            "wal set-aside` and add the node again"
         )
         self.path, self.offset, self.expected, self.found = path, offset, expected, found
 
@@ -475,8 +480,8 @@ class ClockSkewError(AegisError):
 
     def __init__(self, source: str, ahead_ms: int, max_offset_ms: int) -> None:
         super().__init__(
-            f"the stamp of {source} is {ahead_ms} ms ahead of this clock, the bound is {max_offset_ms} ms: "
-            "synchronise the two clocks, then try again"
+            f"the timestamp of {source} is {ahead_ms} ms ahead of this clock, and the limit is {max_offset_ms} ms: "
+            "synchronize the clocks, then try again"
         )
         self.source, self.ahead_ms, self.max_offset_ms = source, ahead_ms, max_offset_ms
 
@@ -489,7 +494,7 @@ class UnencodableValue(InvalidArgument):
     """A value can't be encoded as bytes or JSON, or would come back changed. `path` says where in the data it is."""
 
     def __init__(self, path: str, carrier: str, reason: str) -> None:
-        super().__init__(f"{path} can't go into {carrier}: {reason}")
+        super().__init__(f"{path} can't be encoded as {carrier}: {reason}")
         self.path, self.carrier = path, carrier
 
 
@@ -505,8 +510,8 @@ class ActorReused(AegisError):
 
     def __init__(self, actor: str, counter: int, what: str) -> None:
         super().__init__(
-            f"actor {actor!r} is used twice: {what} at dot ({actor!r}, {counter}). "
-            "Give the restored or cloned replica an actor id of its own"
+            f"actor {actor!r} is used twice: {what} at dot ({actor!r}, {counter}). Give the restored or cloned "
+            "replica a new actor id"
         )
         self.actor, self.counter = actor, counter
 
@@ -528,7 +533,7 @@ class InsufficientRights(Retryable):
 
     def __init__(self, actor: str, wanted: int, available: int) -> None:
         super().__init__(
-            f"{actor!r} may take {available} and was asked for {wanted}: have another replica transfer "
-            f"{wanted - available} to it, and merge"
+            f"{actor!r} has rights for {available}, but {wanted} were requested: transfer {wanted - available} to it "
+            "from another replica, then merge"
         )
         self.actor, self.wanted, self.available = actor, wanted, available

@@ -260,7 +260,7 @@ class RaftNode:
         if connection is None or not self._member.is_running:
             raise self._why_not_running()
         if len(self._waiting) >= CALLS_MAX:
-            raise Overloaded(f"{CALLS_MAX:,} calls wait on node {self.id} already: propose again later")
+            raise Overloaded(f"{CALLS_MAX:,} calls are already pending on node {self.id}: try again later")
         number = self._next_number
         self._next_number += 1
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()

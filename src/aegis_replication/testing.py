@@ -22,7 +22,7 @@ TIMEOUT_SECONDS = 60.0  # of clients: long enough for a busy machine, so that on
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker `aegis`. pytest calls this."""
     config.addinivalue_line(
-        "markers", f"{MARK}(size=3, **options): what aegis_cluster is made with, as LocalCluster takes it"
+        "markers", f"{MARK}(size=3, **options): the LocalCluster arguments for the aegis_cluster fixture"
     )
 
 

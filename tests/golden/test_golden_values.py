@@ -42,7 +42,9 @@ def test_bytes_of_a_newer_version_are_refused_naming_both(name: str) -> None:
     _, kind, body = msgspec.msgpack.decode(bytes.fromhex(GOLDEN[name]))
     newer = msgspec.msgpack.encode([FORMAT_VERSION + 1, kind, {"laid out": "as nobody knows", "was": body}])
 
-    with pytest.raises(IncompatibleVersion, match=f"version {FORMAT_VERSION + 1}, this program reads up to"):
+    with pytest.raises(
+        IncompatibleVersion, match=f"version {FORMAT_VERSION + 1}, but this release reads versions up to"
+    ):
         type(MADE[name]()).from_bytes(newer)
 
 

@@ -60,5 +60,5 @@ def test_a_worker_answers_with_an_error_or_a_strategy() -> None:
         spending = pool.submit(BoundedCounter("a").decrement, 5)
 
         assert list(pool.map(copy.copy, strategies)) == strategies
-        with pytest.raises(errors.InsufficientRights, match="'a' may take 0 and was asked for 5"):
+        with pytest.raises(errors.InsufficientRights, match="'a' has rights for 0, but 5 were requested"):
             spending.result()

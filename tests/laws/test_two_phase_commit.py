@@ -132,9 +132,9 @@ def test_only_a_prepared_transaction_commits_and_a_decided_one_never_aborts() ->
 
 
 def test_keys_that_are_no_list_are_refused() -> None:
-    with pytest.raises(InvalidArgument, match="keys of a = 'order/17' is one value"):
+    with pytest.raises(InvalidArgument, match="keys of a = 'order/17' is a single value"):
         TwoPhaseCommit("t", {"a": "order/17"})
-    with pytest.raises(InvalidArgument, match="keys of t = 'order/17' is one value"):
+    with pytest.raises(InvalidArgument, match="keys of t = 'order/17' is a single value"):
         ParticipantHandler("a", pending={"t": "order/17"})
     with pytest.raises(InvalidArgument, match="name each participant and its keys"):
         TwoPhaseCommit("t", ["a"])  # type: ignore[arg-type]

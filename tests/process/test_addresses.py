@@ -57,7 +57,7 @@ def test_a_member_whose_disk_is_gone_begins_no_cluster_of_its_own(cluster):
 
     assert node.process is not None
     assert node.process.wait(HUNG_SECONDS) == exit_codes.USAGE
-    assert "holds no data, and nothing says what this node is to be part of" in node.log_tail()
+    assert "holds no data, and neither --peers nor --join was given" in node.log_tail()
     assert not node.directory.exists()
 
 
@@ -104,4 +104,4 @@ def test_a_founder_that_was_killed_before_its_first_entry_begins_nothing_alone(c
 
     assert node.process is not None
     assert node.process.wait(HUNG_SECONDS) == exit_codes.USAGE
-    assert "holds no data, and nothing says what this node is to be part of" in node.log_tail()
+    assert "holds no data, and neither --peers nor --join was given" in node.log_tail()

@@ -132,7 +132,7 @@ def test_what_is_not_there_is_exit_code_4(aegis):
     for words in (("kv", "get", "absent"), ("kv", "del", "absent")):
         ran = aegis(*words)
         assert (ran.returncode, ran.stdout) == (exit_codes.NOT_FOUND, b"")
-        assert ran.stderr == b"aegis: key 'absent' is not there\n"
+        assert ran.stderr == b"aegis: key 'absent' doesn't exist\n"
 
 
 def test_a_deleted_key_is_gone(aegis):

@@ -126,7 +126,7 @@ def test_a_backup_under_load_becomes_a_new_cluster_of_three(cluster_of, tmp_path
         "snapshot", "restore", tmp_path / "made", "--data", node.directory, "--name", "n1", "--cluster", "x"
     )
     assert refused.returncode == exit_codes.ERROR
-    assert "never restored over it" in refused.stderr
+    assert "a restore never overwrites data" in refused.stderr
 
 
 def test_one_survivor_of_three_is_recovered_and_grows_to_three_again(cluster_of):
@@ -153,7 +153,7 @@ def test_one_survivor_of_three_is_recovered_and_grows_to_three_again(cluster_of)
     assert asked.returncode == exit_codes.USAGE
     assert "--yes" in asked.stderr
     assert looked[0]["voters"] == ["n1", "n2", "n3"]
-    assert "is lost, even if it was acknowledged" in recovered.stderr
+    assert "are lost, even if they were acknowledged" in recovered.stderr
     assert json.loads(recovered.stdout)["removed"] == ["n1", "n3"]
     assert asyncio.run(_all(cluster.endpoints)) == expected(KEYS)
     for node in cluster.nodes.values():  # also those that came later know what was done

@@ -119,7 +119,7 @@ async def test_a_directory_with_other_members_needs_a_way_to_them(tmp_path: Path
     async with first.open() as db, second.open(joins=True):
         await db.add_node("n2", second.peer_address)
 
-    with pytest.raises(ConfigError, match="knows n2 as members too, and nothing says how they are reached"):
+    with pytest.raises(ConfigError, match="also lists n2 as members, and their addresses are unknown"):
         await aegis.open(first.path, node_id="n1").start()
 
 

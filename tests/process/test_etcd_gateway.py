@@ -139,5 +139,5 @@ async def test_an_unprotected_port_beyond_loopback_is_refused(tmp_path, monkeypa
 
 async def test_a_sharded_cluster_is_refused():
     async with aegis.LocalCluster(1, shards=2) as cluster:
-        with pytest.raises(ConfigError, match="one order of revisions"):
+        with pytest.raises(ConfigError, match="a single revision order"):
             await gateway_of(cluster).__aenter__()

@@ -47,7 +47,7 @@ def copies_equal_after_stop(cluster) -> bool:
     for node in cluster.nodes.values():
         log = node.log_path.read_text(errors="replace")
         assert "Traceback" not in log, log
-        assert "stopped by itself" not in log, log
+        assert "stopped after a failure" not in log, log
     return compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 

@@ -154,7 +154,7 @@ def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(clus
     cluster.nodes[other].start()
     cluster.wait_leader()
     until("the new leader refuses it", lambda: any(row["refused"] for row in listed(cluster)))
-    with pytest.raises(Refused, match=f"{wiped} is a voter, but n. gives it no connection"):
+    with pytest.raises(Refused, match=f"{wiped} is a voter, but n. refuses its connections"):
         run(cluster, lambda database: database.add_node(wiped, cluster.nodes[wiped].peer_address))
 
     until("the others are level", lambda: all(row["is_level"] for row in listed(cluster) if row["node"] != wiped))
@@ -202,7 +202,7 @@ def test_a_removed_node_that_runs_on_disturbs_nobody_and_says_so(cluster_of):
     cluster.nodes[removed].kill()
     cluster.nodes[removed].join = cluster.nodes[leader].client_address  # nor does it add itself again
     cluster.nodes[removed].start()
-    until("it waits", lambda: "doesn't ask to be added again" in log_of(cluster, removed))
+    until("it waits", lambda: "won't rejoin automatically" in log_of(cluster, removed))
 
     assert removed not in roles(cluster)
     assert (cluster.wait_leader(), group_of(cluster, leader)["term"]) == (leader, term)
@@ -323,10 +323,10 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")
 
-    why = "gives it no connection: n4 knows formats up to 1, this group writes format 3: start n4 with"
+    why = "refuses its connections: n4 knows formats up to 1, this group writes format 3: start n4 with"
     assert code == exit_codes.ERROR
     assert why in talk
-    assert why.replace("gives it no connection", "refuses connections from n4") in listed
+    assert why.replace("refuses its connections", "refuses connections from n4") in listed
 
 
 def test_the_commands_refuse_what_can_not_be_saying_why(aegis):

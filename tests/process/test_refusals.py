@@ -206,7 +206,7 @@ def test_a_node_whose_disk_fails_ends_with_one_clear_line_and_the_others_go_on(c
     code = leader.process.wait(HUNG_SECONDS)
 
     assert code == 1
-    assert f"aegis: {leader.node} stopped by itself (DiskFailed)" in leader.log_tail()
+    assert f"aegis: {leader.node} stopped after a failure (DiskFailed)" in leader.log_tail()
     assert "Traceback" not in leader.log_path.read_text()
     assert during.returncode == 0, during.stderr
     assert aegis("kv", "get", "before", **endpoints).stdout == "1\n"

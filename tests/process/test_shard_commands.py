@@ -39,7 +39,7 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
     joined = json.loads(aegis("shard", "map", "-o", "json"))
     cluster.nodes["n2"].kill()
     deadline = time.monotonic() + HUNG_SECONDS
-    while "too few copies, 2 of 3" not in aegis("status", "-o", "json", code=exit_codes.UNHEALTHY):
+    while "under-replicated, 2 of 3" not in aegis("status", "-o", "json", code=exit_codes.UNHEALTHY):
         assert time.monotonic() < deadline, "hung: status names no shard"
         time.sleep(0.3)
     cluster.nodes["n2"].start()
@@ -132,7 +132,7 @@ def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
     aegis("shard", "split", "2", "--at", "m")
     aegis("shard", "split", "2")
     assert "outside the range" in aegis("shard", "split", "2", "--at", "x", code=exit_codes.USAGE)
-    assert "no middle" in aegis("shard", "split", "3", code=exit_codes.CONFLICT)
+    assert "no midpoint" in aegis("shard", "split", "3", code=exit_codes.CONFLICT)
     aegis("shard", "policy", "--split-bytes", "1MiB")
     cluster.kill_all()
     cluster.start()

@@ -129,7 +129,7 @@ async def test_pages_and_metrics_name_the_shards_that_lack_the_copy_of_a_stopped
         page = own_summary(leader.status(), leader.shard_overview())
         figures = {(each.name, *each.labels): each.value for each in node_metrics(leader)}
 
-    assert "shards with fewer than 3 copies: 2, 3" in page["troubles"]
+    assert "shards with fewer than 3 replicas: 2, 3" in page["troubles"]
     assert {"moving", "remaining_s"} <= page["shards"].keys()
     assert figures["aegis_shard_missing_copies", "2"] == 1
     assert {each.name for each in METRICS if "shard" in each.name} <= {name for name, *_ in figures}

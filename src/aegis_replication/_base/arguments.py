@@ -51,7 +51,7 @@ def plain_value(value: object) -> object:
 def several(what: str, values: Iterable[Value], error: type[AegisError] = InvalidArgument) -> Iterable[Value]:
     """Return `values` if they can be iterated over; else raise `error`, also for text, which is one value."""
     if isinstance(values, str | bytes | bytearray | memoryview):
-        raise error(f"{what} = {shortened(values)} is one value where several are expected: put it into a list")
+        raise error(f"{what} = {shortened(values)} is a single value, but a list is expected: wrap it in a list")
     if not isinstance(values, Iterable):
         raise error(f"{what} = {shortened(values)} is of type {type(values).__name__}: give a list")
     return values

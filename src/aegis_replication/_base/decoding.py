@@ -14,10 +14,10 @@ MARK: Final = "\ufeff"
 UTF_8_CURE: Final = "save the file as UTF-8"
 # The magic bytes of binary formats, with advice on extracting their text.
 _NO_TEXT: Final = {
-    b"\x1f\x8b": "packed by gzip: unpack it first, as gunzip does",
-    b"BZh91AY&SY": "packed by bzip2: unpack it first, as bunzip2 does",
-    b"\xfd7zXZ\0": "packed by xz: unpack it first, as unxz does",
-    b"\x28\xb5\x2f\xfd": "packed by zstd: unpack it first, as unzstd does",
+    b"\x1f\x8b": "compressed with gzip: decompress it first with gunzip",
+    b"BZh91AY&SY": "compressed with bzip2: decompress it first with bunzip2",
+    b"\xfd7zXZ\0": "compressed with xz: decompress it first with unxz",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd: decompress it first with unzstd",
     b"PK\x03\x04": "a spreadsheet or a zip archive: save the sheet as CSV, or unpack the archive",
     b"\xd0\xcf\x11\xe0": "a spreadsheet: save the sheet as CSV",
 }
@@ -43,7 +43,7 @@ def text_lines(
     while len(chunk) < _MARK_BYTES and (more := source.read1(_CHUNK_BYTES)):
         chunk += more
     if packed := next((what for beginning, what in _NO_TEXT.items() if chunk.startswith(beginning)), None):
-        raise error(f"{name}: no {form}, but {packed}")
+        raise error(f"{name}: not {form}, but {packed}")
     encoding = encoding or shown_encoding(chunk)
     try:
         "".encode(encoding)
@@ -59,7 +59,7 @@ def text_lines(
             text = rest + decoder.decode(chunk, final=not chunk)
         except UnicodeError as undecodable:  # without a reason if a byte order mark is missing
             what = f"{encoding.upper()} ({getattr(undecodable, 'reason', undecodable)})"
-            raise error(f"{name}:{number + 1}: not {form} in {what}, here or soon after: {cure}") from None
+            raise error(f"{name}:{number + 1}: not {form} in {what}, at or shortly after this line: {cure}") from None
         rest = ""
         for line in io.StringIO(text, newline=""):
             if chunk and not line.endswith(("\n", "\r")):
@@ -71,7 +71,7 @@ def text_lines(
                 raise error(f"{name}:{number}: not {form}: {what} is not {encoding.upper()}: {cure}")
             yield TextLine(number, line if number > 1 else line.lstrip(MARK), read_bytes)
         if len(rest) > LINE_LENGTH_MAX:
-            raise error(f"{name}:{number + 1}: over {LINE_LENGTH_MAX:,} characters without a line's end: no {form}")
+            raise error(f"{name}:{number + 1}: over {LINE_LENGTH_MAX:,} characters without a line break: not {form}")
         chunk = source.read1(_CHUNK_BYTES) if chunk else b""
 
 

@@ -59,7 +59,8 @@ def let_go(descriptors: Iterable[int]) -> None:
 def belongs_to_parent(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(
-        f"this process was forked from process {process}, which has opened this: open or connect again here"
+        f"this object was opened in process {process}, and this process was forked from it: open or connect again "
+        "after the fork"
     )
 
 

@@ -37,7 +37,7 @@ def page_limit(limit: int) -> int:
     """Return `limit` as an int. Raises InvalidArgument unless a page may have so many keys."""
     limit = whole("limit", limit)
     if not 1 <= limit <= KEYS_PER_REPLY_MAX:
-        raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys a page")
+        raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys per page")
     return limit
 
 
@@ -62,7 +62,7 @@ def seconds_of(timeout: float) -> float:
     """Return `timeout` as a float. Raises InvalidArgument unless it is a number of seconds above 0."""
     seconds = real_number(timeout)
     if seconds is None or not seconds > 0:
-        raise InvalidArgument(f"timeout = {timeout!r}: give seconds, more than 0, such as {TIMEOUT_SECONDS:g}")
+        raise InvalidArgument(f"timeout = {timeout!r}: give a number of seconds above 0, such as {TIMEOUT_SECONDS:g}")
     return seconds
 
 
@@ -99,7 +99,7 @@ def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
     if iscoroutine(result):
         result.close()  # it has not begun, and never will
         raise InvalidArgument(
-            f"transact: {_name_of(work)} is an async function, and this client blocks; nothing was written: "
+            f"transact: {_name_of(work)} is an async function, but this client is synchronous; nothing was written: "
             "write it with def, and call the transaction without await"
         )
     _refuse_lazy(work, result, tx)

@@ -94,6 +94,8 @@ class InstanceProxy(MachineProxy, Generic[M]):
         """
         name = getattr(method, "__name__", "")
         if not any(vars(owner).get(name) is method for owner in self._class.__mro__) or not name:
-            raise InvalidArgument(f"{method!r} is not a method of {self._class.__qualname__}: give one of its own")
+            raise InvalidArgument(
+                f"{method!r} is not a method of {self._class.__qualname__}: give a method of that class"
+            )
         result: R = await self.__getattr__(name)(*args, **kwargs)
         return result

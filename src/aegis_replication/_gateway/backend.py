@@ -49,8 +49,8 @@ class Backend:
         finally:
             if self.client._connector.identity.is_sharded:
                 raise ConfigError(
-                    "the cluster is sharded, and the etcd API needs one order of revisions over all keys, which shards "
-                    "don't have: use a cluster without [sharding]"
+                    "the cluster is sharded, but the etcd API needs a single revision order over all keys: use a "
+                    "cluster without [sharding]"
                 )
 
     async def user(self) -> str:

@@ -58,7 +58,7 @@ async def serve_etcd(
     if needs_protection and tls is None:
         raise ConfigError(
             f"--listen {listen}: other machines could connect without TLS: give --listen-cert, listen on 127.0.0.1, "
-            "or in a network that you trust say --insecure"
+            "or pass --insecure on a trusted network"
         )
     credentials = None if tls is None else PortCredentials(tls)
     async with AsyncExitStack() as stack:
@@ -71,8 +71,8 @@ async def serve_etcd(
         api = Api(backends, urls)
         if not await api.has_users() and needs_protection and tls is not None and tls.client_cert != "require":
             raise ConfigError(
-                f"--listen {listen}: with optional certificates and no users, anybody could write: add a user with "
-                "`aegis auth`, or leave --listen-client-cert out"
+                f"--listen {listen}: with optional certificates and no users, anyone could write: add a user with "
+                "`aegis auth`, or omit --listen-client-cert"
             )
         grpc, json = GrpcFront(api, certificate_tokens or {}), JsonFront(api, certificate_tokens or {})
         stack.push_async_callback(json.stop)

@@ -145,7 +145,7 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
             import_module("aegis_replication._server.http.port")
     data = Path(config.node.data).absolute()
     if any(map(os.path.isfile, (data, *data.parents))):
-        raise StorageError(f"{data} is a file, or lies below one: check the path, name a directory")
+        raise StorageError(f"{data} is a file, or has a file as a parent: give the path of a directory")
     if identity := stored_identity(config.node.data):
         check_identity(str(data), identity, Identity(config.cluster.name, config.node_id, identity.incarnation))
     elif config.cluster.peers:
@@ -164,10 +164,10 @@ def bootstrap_refusal(config: NodeConfig) -> str:
     if config.cluster.peers or config.cluster.join:
         return ""
     return (
-        f"{config.node.data} holds no data, and nothing says what this node is to be part of. If it held some, "
-        "look at the volume first. To begin a new cluster: "
-        f"--peers {config.node_id}={config.peer_advertise or 'HOST:PORT'}, and the other nodes; to join one that "
-        "runs: --join HOST:PORT"
+        f"{config.node.data} holds no data, and neither --peers nor --join was given. If the directory should hold "
+        "data, check that its volume is mounted. To bootstrap a new cluster, use --peers "
+        f"{config.node_id}={config.peer_advertise or 'HOST:PORT'} and list the other nodes too; to join a running "
+        "cluster, use --join HOST:PORT"
     )
 
 
@@ -194,7 +194,7 @@ def serve_health(node: Node, kind: TransportKind) -> None:
 async def _wait_for_cluster(config: NodeConfig, credentials: Credentials | None) -> wire.Hello:
     """Return the handshake of the cluster that the node is to join, and answer probes until it arrives."""
     name = config.cluster.name if config.names_cluster else ""
-    async with _answering_probes(config, "waits for the cluster that it is to join", credentials):
+    async with _answering_probes(config, "is waiting to join its cluster", credentials):
         return await greet_cluster(config.node_id, name, config.cluster.join, credentials, config.transport.kind)
 
 
@@ -288,8 +288,8 @@ def _importing_http(setting: str, listen: str) -> Iterator[None]:
         if error.name is not None and error.name.partition(".")[0] not in ("h11", "prometheus_client"):
             raise
         raise ConfigError(
-            f"{setting} = {listen!r}: {error.name} is not installed: "
-            "python -m pip install 'aegis-replication[http]', or leave http out"
+            f"{setting} = {listen!r}: {error.name} is not installed: python -m pip install 'aegis-replication[http]', "
+            "or disable http"
         ) from None
 
 
@@ -308,10 +308,12 @@ def open_storage(
         return MemoryStorage(identity)
     if isinstance(storage, str | os.PathLike):
         if not os.fspath(storage) or "\0" in os.fspath(storage):
-            raise ConfigError(f"path = {storage!r}: name a directory, such as 'data', or None to keep all in memory")
+            raise ConfigError(
+                f"path = {storage!r}: give a directory, such as 'data', or None to keep all data in memory"
+            )
         return DirectoryStorage.open(Path(storage), identity)
     if not hasattr(storage, "recover"):
-        raise ConfigError(f"path = {storage!r}: give a directory as str or Path, or None to keep all in memory")
+        raise ConfigError(f"path = {storage!r}: give a directory as str or Path, or None to keep all data in memory")
     return storage
 
 

@@ -132,11 +132,14 @@ class EmbeddedNode:
         self._is_one_group = shards is None or state_machine is not None
         self._classes = check_classes(machines)
         if self._classes and state_machine is not None:
-            raise ConfigError("machines beside state_machine: list all classes in machines, or give only state_machine")
+            raise ConfigError(
+                "machines can't be combined with state_machine: list all classes in machines, or give only "
+                "state_machine"
+            )
         if self._shards.given and state_machine is not None:
             raise ConfigError(
-                "shards beside state_machine: a state_machine is one group. "
-                "Leave one of them out, or spread instances of the class over the shards with machines=[...]"
+                "shards can't be combined with state_machine, which runs in a single Raft group: omit one of them, or "
+                "distribute instances of the class over the shards with machines=[...]"
             )
         self._http = http
         self.http_port: AdminPort | None = None  # while the node runs, if `http` asks for it
@@ -168,8 +171,8 @@ class EmbeddedNode:
             self._exposed = ""
         if self._exposed and not insecure:
             raise ConfigError(
-                f"{self._exposed}: other machines can connect there, and TLS is not required; pass tls=aegis.Tls(...), "
-                "use 127.0.0.1, or pass insecure=True in a network you trust"
+                f"{self._exposed}: other machines could connect without TLS; pass tls=aegis.Tls(...), use 127.0.0.1, "
+                "or pass insecure=True on a trusted network"
             )
 
     @property
@@ -181,7 +184,7 @@ class EmbeddedNode:
     def node(self) -> Node:
         """The node of the last start. Raises ConfigError before the first one."""
         if self._node is None:
-            raise ConfigError(f"node {self.id} was not started yet: await start() first")
+            raise ConfigError(f"node {self.id} has not been started: await start() first")
         return self._node
 
     @property
@@ -210,7 +213,7 @@ class EmbeddedNode:
             if other._has_lost_loop:
                 other.abandon()
         if self.is_running:
-            raise ConfigError(f"node {self.id} runs already: stop it first")
+            raise ConfigError(f"node {self.id} is already running: stop it first")
         if self in _started:  # it has failed
             await uninterrupted(self._stop())
         is_sharded = await self._ask_cluster() if self._config.cluster.join else bool(self._shards.given)
@@ -243,13 +246,15 @@ class EmbeddedNode:
         if self.checks_peers and others and not (self.raft.peers or self.raft.addresses or self._transport):
             await uninterrupted(self._stop())
             raise ConfigError(
-                f"peers: the directory of {self.id} knows {', '.join(sorted(others))} as members too, and nothing says "
-                "how they are reached: name all members, as at the first start"
+                f"peers: the data directory of {self.id} also lists {', '.join(sorted(others))} as members, and their "
+                "addresses are unknown: list all members, as at the first start"
             )
         if self._config.node.rescue_token_file:
             log.warning("node=%s: node.rescue_token_file grants admin rights: remove it after the rescue", self.id)
         if self._exposed:
-            log.warning("node=%s: insecure: %s: anybody who can connect can read and write all", self.id, self._exposed)
+            log.warning(
+                "node=%s: insecure: %s: anyone who can connect can read and write all data", self.id, self._exposed
+            )
         return node
 
     @property
@@ -304,7 +309,7 @@ class EmbeddedNode:
         if storage.identity.is_sharded and self._is_one_group:
             storage.close()
             raise ConfigError(
-                f"{given} holds shards of keys and values: use aegis.open() without state_machine, or name another "
+                f"{given} holds shards of keys and values: use aegis.open() without state_machine, or use another "
                 "directory"
             )
         return storage
@@ -384,15 +389,15 @@ class EmbeddedNode:
             network = self._network or default_network(self.cluster)
             if self.checks_peers and not raft.peers and (others := network.who_knows(self.id)):
                 raise ConfigError(
-                    f"peers: none are given, but {', '.join(others)} in this program count node {self.id} among "
-                    "theirs: name all of them, as at the first start"
+                    f"peers: none were given, but {', '.join(others)} in this process list node {self.id} as a peer: "
+                    "list all members, as at the first start"
                 )
             return network.transport(own, raft.peers)
         missing = [name for name in raft.voters if name not in raft.addresses]
         if missing:
             raise ConfigError(
-                f"peers: no address for {', '.join(missing)}: give every node's, this one's too, "
-                f"as {{{missing[0]!r}: '127.0.0.1:7101', ...}}; or ids alone for nodes in this program"
+                f"peers: no address for {', '.join(missing)}: give an address for every node, including this one, as "
+                f"{{{missing[0]!r}: '127.0.0.1:7101', ...}}; or only ids for nodes in this process"
             )
         return self._make_peers(
             own,
@@ -465,14 +470,15 @@ def _refuse_address(key: str, listen: str, setting: str, advertise: str) -> NoRe
     """Raise ConfigError for the address `advertise`, or for `listen` if there is none."""
     key, given = (setting, advertise) if advertise else (key, listen)
     raise ConfigError(
-        f"{key} = {given!r}: others can't connect to that: say where they can with {setting}, such as '10.0.0.4:7480'"
+        f"{key} = {given!r}: others can't connect to a wildcard address: advertise a reachable one with {setting}, "
+        "such as '10.0.0.4:7480'"
     )
 
 
 def _node_failed(node: NodeId, reason: BaseException) -> NodeFailed:
     """Return the error for users when `node` has failed."""
     error = NodeFailed(
-        f"node {node} has ended by itself: {type(reason).__name__}: {reason}. Mend the cause, then open it again"
+        f"node {node} stopped after a failure: {type(reason).__name__}: {reason}. Fix the cause, then open it again"
     )
     error.__cause__ = reason
     return error

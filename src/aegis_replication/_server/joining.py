@@ -54,13 +54,13 @@ async def join(
     held = node.replica().raft.configuration
     if held.members == {node.id} and not (held.interventions or node.storage.identity.joins):
         raise WrongIdentity(
-            f"{node.id}: its directory holds a cluster of its own, which can't become a part of another one: leave "
-            "--join out to go on with it, or give an empty directory"
+            f"{node.id}: its data directory belongs to a separate cluster, which can't be merged into another one: "
+            "omit --join to keep running that cluster, or use an empty directory"
         )
     if held.members and not _is_member(node):
         log.warning(
-            "node=%s: its directory doesn't name it as a member: it hasn't caught up yet, or was removed. It doesn't "
-            "ask to be added again: run `aegis node add %s=%s`, or start it with an empty directory",
+            "node=%s: its data directory doesn't list it as a member: it hasn't caught up yet, or was removed. It "
+            "won't rejoin automatically: run `aegis node add %s=%s`, or start it with an empty directory",
             *(node.id, node.id, node.options.introduction.peer_address),
         )
         while not (_is_member(node) or node.failure):
@@ -90,7 +90,7 @@ async def join(
             if str(error) != said:
                 said = str(error)
                 why = _NEEDS_ADMIN if isinstance(error, Unauthenticated) else error
-                log.warning("node=%s: not a member yet, asking again: %s", node.id, why)
+                log.warning("node=%s: not a member yet, retrying: %s", node.id, why)
         await _wait_member(node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
 
@@ -106,8 +106,8 @@ def _check_format(node: Node, members: MemberList) -> None:
     highest = node.options.config.format_highest
     if members.format > highest:
         raise IncompatibleVersion(
-            f"{node.id}: the cluster writes format {members.format}, this node may use formats up to {highest}: start "
-            "a program that knows it, and without a lower format_highest"
+            f"{node.id}: the cluster writes format {members.format}, but this node supports formats only up to "
+            f"{highest}: upgrade the node, or raise its format_highest"
         )
 
 

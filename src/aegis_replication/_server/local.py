@@ -268,9 +268,11 @@ class Database(Client):
         """
         async with self._lifecycle.held():
             if self._is_closed:
-                raise ConfigError("this database was closed: call open() for another one")
+                raise ConfigError("this database is closed: call open() again")
             if self._member.is_running:
-                raise ConfigError(f"node {self._member.id} runs already: use either start() or a with block, once")
+                raise ConfigError(
+                    f"node {self._member.id} is already running: use either start() or a with block, and only once"
+                )
             loop = asyncio.get_running_loop()
             if self._loop is not loop or self._ended.done():
                 self._loop, self._ended = loop, loop.create_future()
@@ -589,8 +591,8 @@ class LocalCluster:
         if founders and set(founders) != set(self._initial_voters):
             await member.stop()
             raise WrongIdentity(
-                f"size = {len(self._initial_voters)}: the cluster in this directory began with {len(founders)} nodes "
-                f"({', '.join(founders)}): give that size, or another directory"
+                f"size = {len(self._initial_voters)}: the cluster in this directory was bootstrapped with "
+                f"{len(founders)} nodes ({', '.join(founders)}): give that size, or another directory"
             )
         started.observe(lambda change: self._changed.set())
         self._changed.set()
@@ -634,7 +636,7 @@ class LocalCluster:
         """Return the node of this name, running or not. Raises InvalidArgument if there is none."""
         member = self._members.get(node)
         if member is None:
-            raise InvalidArgument(f"there is no node {node!r} here, only {', '.join(self._members)}")
+            raise InvalidArgument(f"there is no node {node!r}; the nodes are {', '.join(self._members)}")
         return member
 
 

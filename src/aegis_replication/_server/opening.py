@@ -82,7 +82,8 @@ def embedded_node(
     raft_config = RaftConfig(name, peers, **options)
     if raft_config.addresses and raft_config.peers and not addresses.listen:
         raise ConfigError(
-            "listen is missing: beside peers on the network, say at which 'host:port' clients connect here"
+            "listen is required if peers have network addresses: give the 'host:port' at which this node accepts "
+            "clients"
         )
     if file.cluster.join and name not in raft_config.addresses:
         raise ConfigError(f"join needs the peer address of {name}: give peer_listen='host:port' instead of peers")
@@ -91,7 +92,9 @@ def embedded_node(
         asked = file.with_value("sharding.shard_count", shard_settings.given["shard_count"], "flag") if shards else file
         shard_settings = replace(shard_settings, given=asked.shard_settings().given)
     if shard_settings.given and not allows_shards:
-        raise ConfigError("the configuration has [sharding], and a RaftNode is one group: use open(config=...)")
+        raise ConfigError(
+            "the configuration has [sharding], but a RaftNode runs a single Raft group: use open(config=...)"
+        )
     if cluster is None:
         cluster = file.cluster.name if file.names_cluster else _stored_cluster(path)
     if cluster is None:

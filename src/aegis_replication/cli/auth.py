@@ -66,9 +66,9 @@ def add_user(
             _print_token(f"user {user} may have been added", user, token, format)
         raise
     if token:
-        _print_token(f"user {user} is added", user, token, format)
+        _print_token(f"user {user} was added", user, token, format)
     else:
-        _print_done(f"user {user} is added", {"user": user}, format)
+        _print_done(f"user {user} was added", {"user": user}, format)
 
 
 @users.command(name="list", help_epilogue=examples("aegis auth user list"))
@@ -78,7 +78,7 @@ def list_users(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     rows = [{"user": each.name, "roles": [*map(str, each.roles)], "token_ids": [*each.token_ids]} for each in found]
     print_rows(rows, format.output, columns=("user", "roles", "token_ids"))
     if not found:
-        say("aegis: there are no users, so everybody may do everything")
+        say("aegis: there are no users, so every client has full access")
 
 
 @users.command(name="remove", help_epilogue=examples("aegis auth user remove shop"))
@@ -91,7 +91,7 @@ def remove_user(user: str, /, *, target: Target = TARGET, format: Format = FORMA
         The name of the user.
     """
     _call(target, lambda db: db.remove_user(user))
-    _print_done(f"user {user} is removed", {"user": user}, format)
+    _print_done(f"user {user} was removed", {"user": user}, format)
 
 
 @tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN))
@@ -103,7 +103,7 @@ def add_token(user: str, /, *, target: Target = TARGET, format: Format = FORMAT)
     user
         The name of the user.
     """
-    _print_token(f"user {user} has one more token", user, _call(target, lambda db: db.add_token(user)), format)
+    _print_token(f"a token was added for user {user}", user, _call(target, lambda db: db.add_token(user)), format)
 
 
 @tokens.command(name="list", help_epilogue=examples("aegis auth token list"))
@@ -125,7 +125,7 @@ def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Form
         The token id, as shown by `aegis auth token list`. This is not the token itself.
     """
     _call(target, lambda db: db.revoke_token(user, id))
-    _print_done(f"token {id} of {user} is revoked", {"user": user, "token_id": id}, format)
+    _print_done(f"token {id} of {user} was revoked", {"user": user, "token_id": id}, format)
 
 
 @roles.command(name="grant", help_epilogue=examples(_GRANT))
@@ -173,7 +173,7 @@ def revoke_role(
     """
     revoked = Role(role, os.fsencode(prefix))
     _call(target, lambda db: db.revoke_role(user, role, prefix=revoked.prefix))
-    _print_done(f"{user} has the role {revoked} no longer", _role_row(user, revoked, format), format)
+    _print_done(f"{user} no longer has the role {revoked}", _role_row(user, revoked, format), format)
 
 
 @app.command(help_epilogue=examples("aegis auth disable --yes"))
@@ -187,7 +187,7 @@ def disable(*, yes: Flag = False, target: Target = TARGET) -> None:
     """
     confirm("disable", yes=yes)
     _call(target, Client.remove_all_users)
-    say("aegis: all users are removed, so everybody may do everything")
+    say("aegis: all users were removed, so every client has full access")
 
 
 def _call(target: Target, call: Callable[[Client], Awaitable[_Result]]) -> _Result:

@@ -79,16 +79,16 @@ def backup(
         head = run(main(shown))
     warn_of_misleading_name(file, "aegis restore")
     if format.output == "table" and head.shards:
-        say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) as of one moment")
+        say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) at one point in time")
     elif format.output == "table":
         say(f"aegis: {file}: cluster {head.cluster} up to entry {head.index} of term {head.term}, by {head.node}")
     else:
-        with report(f"{file} is written"):
+        with report(f"{file} was written"):
             print_record({"path": str(file), "size_bytes": size_bytes(), **msgspec.structs.asdict(head)}, format.output)
     if missing := ", ".join(head.objects_missing):
-        say(f"aegis: {missing} didn't answer: updates of CRDT objects that no other node has are not in the backup")
+        say(f"aegis: {missing} didn't respond: the backup lacks any CRDT updates that no other node has received")
     elif format.output == "table":
-        say("  It holds all that was acknowledged before.")
+        say("  The backup contains every write that was acknowledged before it started.")
 
 
 @restore_app.default
@@ -124,7 +124,7 @@ def restore(
         Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
     """
     if file.is_dir():
-        raise InvalidArgument(f"{file} is a directory: name a file that `aegis backup` made")
+        raise InvalidArgument(f"{file} is a directory: give a backup file written by `aegis backup`")
     initial_voters = [each.strip() for each in nodes.split(",") if each.strip()]
     with progress() as shown:
         restored = restore_backup(
@@ -142,12 +142,12 @@ def restore(
     if format.output == "table":
         head, others = restored.backup, ", ".join(each for each in initial_voters if each != name)
         held = f"{len(restored.shards)} of {head.shards} shards" if head.shards else f"entry {head.index}"
-        advice = "Start it without --peers, the others with --join"
+        advice = "Start it without --peers, then start the other nodes with --join"
         if others:
             advice = f"Restore the same file on {others}, and start all of them with --peers"
         say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
         say(f"  Restored from the backup: {restored.contents}.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
-        with report(f"{data} is restored"):
+        with report(f"{data} was restored"):
             print_record(record, format.output)

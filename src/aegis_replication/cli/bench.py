@@ -186,7 +186,9 @@ def kv(
     what = "reads" if reads else "writes"
     print_record(metrics, format.output, columns=(f"{what}_per_second", f"{what}_per_cpu_second", *_COLUMNS))
     if metrics["generator_bound"]:
-        say("aegis: generator-bound: the load generator used more than 80 % of a core; the nodes could do more")
+        say(
+            "aegis: generator-bound: the load generator used more than 80 % of a core; the nodes could handle more load"
+        )
     if metrics["errors"]:
         say(f"aegis: {metrics['errors']} requests failed, the first with: {metrics['first_error']}")
         return exit_codes.ERROR

@@ -37,7 +37,7 @@ def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format
 
     made = Authority.create(directory, days=days).own
     _print([made.row()], format)
-    say(f"aegis: keep {made.key} away from nodes and clients: whoever has it can speak as any of them")
+    say(f"aegis: keep {made.key} away from nodes and clients: anyone who has it can impersonate them")
 
 
 @app.command(help_epilogue=examples("aegis cert node n1 n2 n3", "aegis cert node n1 --hosts db1.lan,10.0.0.1 --renew"))
@@ -90,7 +90,7 @@ def _issue(
     from aegis_replication.transport.certificates import Authority
 
     if not names:
-        raise InvalidArgument(f"no name is given: say `aegis cert {role} NAME`")
+        raise InvalidArgument(f"no name was given: run `aegis cert {role} NAME`")
     authority = Authority(directory)
     for name in names:
         authority.check_name(role, name, renew=renew)

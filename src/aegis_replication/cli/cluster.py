@@ -44,7 +44,7 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
 
     leader = run(main())
     if format.output == "table":
-        say(f"aegis: {leader} leads")
+        say(f"aegis: {leader} is the leader")
     else:
         with report(f"{leader} leads"):
             print_record({"leader": leader}, format.output)
@@ -107,11 +107,14 @@ def settings(
     async def main() -> None:
         async with target.connect() as database:
             current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
-            with report("the settings are changed") if changes else nullcontext():
+            with report("the settings were changed") if changes else nullcontext():
                 print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
             for status in await database.status():
                 for name, value in status.report.get("explicit_settings", {}).items():
                     if value != getattr(current, name, value):
-                        say(f"aegis: {status.node} keeps {name} = {value}: restart it without that setting")
+                        say(
+                            f"aegis: {status.node} overrides the setting with {name} = {value}: restart the node "
+                            "without it"
+                        )
 
     run(main())

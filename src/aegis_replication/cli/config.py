@@ -72,7 +72,7 @@ def check(file: File = None, /) -> None:
         The path of a TOML configuration file.
     """
     if file is None:
-        raise ConfigError("no configuration file: name one, or set AEGIS_CONFIG")
+        raise ConfigError("no configuration file was given: pass FILE, or set AEGIS_CONFIG")
     try:
         settings = load_node_config(file, {})
         preflight(settings)
@@ -89,7 +89,7 @@ def check(file: File = None, /) -> None:
         say(f"aegis: {file}: {note}")
     inherits_name = settings.cluster.join and not settings.names_cluster
     cluster = "the cluster that it joins" if inherits_name else f"cluster {settings.cluster.name}"
-    say(f"aegis: {file} is good: node {settings.node_id} of {cluster}")
+    say(f"aegis: {file} is valid: node {settings.node_id} of {cluster}")
 
 
 @app.command(help_epilogue=examples("aegis config init > aegis.toml", "aegis config init aegis.toml"))
@@ -109,7 +109,7 @@ def init(file: Path | None = None, /) -> None:
         with file.open("x", encoding="utf-8") as target:
             target.write(text + "\n")
     except FileExistsError:
-        raise ConfigError(f"{file} exists: it is not overwritten; give another name") from None
+        raise ConfigError(f"{file} already exists and was not overwritten: give another name") from None
     say(f"aegis: wrote {file}; start a node with it: aegis node start --config {as_word(file)}")
 
 

@@ -155,7 +155,9 @@ def set_(
 
     def call(kind: str) -> tuple[Any, ...]:
         if (key is not None) != (kind == "LWWMap"):
-            raise InvalidArgument(f"{name!r} has type {kind}: give --key for an LWWMap, and only for that")
+            raise InvalidArgument(
+                f"{name!r} has type {kind}: --key is required for an LWWMap and not allowed for other types"
+            )
         if kind in ("EWFlag", "DWFlag"):
             if value not in ("true", "false"):
                 raise InvalidArgument(f"{name!r} is a flag: give true or false, not {value!r}")
@@ -185,7 +187,7 @@ def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CL
             return {"name": name, "type": kind}
 
     record = run(main())
-    with report(f"{name} is deleted"):
+    with report(f"{name} was deleted"):
         _print(record, options.output)
 
 
@@ -261,7 +263,7 @@ def import_(
     """
     with file.open("rb") as source:
         if source.read(len(MAGIC)) != MAGIC:
-            raise InvalidArgument(f"{file} holds no objects: name a file that `aegis crdt export` made")
+            raise InvalidArgument(f"{file} contains no objects: give a file written by `aegis crdt export`")
         exported = MAGIC + source.read()
 
     async def bring() -> int:
@@ -327,11 +329,11 @@ def _change(
             try:
                 return done | {"value": await handle.value()} if kind.endswith("Counter") else done
             except AegisError as error:  # another exit code would make a script count again
-                say(f"aegis: {name} is changed, but can't be read: {error}")
+                say(f"aegis: {name} was changed, but can't be read: {error}")
                 return done
 
     record = run(change())
-    with report(f"{name} is changed"):
+    with report(f"{name} was changed"):
         _print(record, options.output)
 
 
@@ -351,7 +353,9 @@ async def _type_of(db: Client, name: str, choice: Choice, new_type: str = "") ->
             await db.crdt(name, "EWFlag", node=choice.node).value(consistency=choice.consistency)
         kinds = await _types_of(db, name, choice.node)
     if len(kinds) > 1:
-        raise InvalidArgument(f"{name!r} was made with the types {', '.join(kinds)} at once: choose one with --type")
+        raise InvalidArgument(
+            f"{name!r} was created concurrently with the types {', '.join(kinds)}: choose one with --type"
+        )
     if not kinds and not new_type:
         raise _not_found(name)
     return kinds[0] if kinds else new_type

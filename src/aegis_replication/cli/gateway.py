@@ -73,7 +73,10 @@ def etcd(
     from aegis_replication._gateway.server import connector, serve_etcd
 
     if target.token_file:
-        raise ConfigError("--token-file: the gateway has no token of its own: callers give theirs as the password")
+        raise ConfigError(
+            "--token-file is not supported: the gateway has no token of its own, and etcd clients send theirs as the "
+            "password"
+        )
     tls = None
     if listen_cert is not None:
         tls = Tls(listen_cert, listen_key or "", listen_ca or "", client_cert=listen_client_cert, version_min="1.2")

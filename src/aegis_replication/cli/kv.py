@@ -209,7 +209,7 @@ def cas(
             raise InvalidArgument("--absent can't be combined with --expect or --expect-version")
         expect_version = 0
     if expect is None and expect_version is None:
-        raise InvalidArgument("no condition is given: give --expect VALUE, --expect-version N or --absent")
+        raise InvalidArgument("no condition was given: use --expect VALUE, --expect-version N or --absent")
     expected = None if expect is None else os.fsencode(expect)
     new = _value(value, file)
     swap = _with_client(
@@ -219,7 +219,7 @@ def cas(
         ),
     )
     if not swap.succeeded:
-        state = f"its version is {swap.version}" if swap.version else "it isn't there"
+        state = f"its version is {swap.version}" if swap.version else "it doesn't exist"
         say(f"aegis: key {key!r} is not as expected ({state}); nothing was changed")
         return exit_codes.CONFLICT
     _print_done({"key": key, "version": swap.version}, options)
@@ -245,7 +245,7 @@ def incr(
         The amount to add. A negative amount decrements the number.
     """
     total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
-    with report(f"{key} is {total} now"):
+    with report(f"{key} is now {total}"):
         if options.output == "table":
             print_bytes(str(total).encode())
         else:
@@ -307,7 +307,7 @@ def list_(
     if more:
         last = os.fsdecode(items[-1].key)
         joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
-        say(f"aegis: there is more: --after{joint}{as_word(last)}, or a higher --limit")
+        say(f"aegis: there are more keys: continue with --after{joint}{as_word(last)}, or raise --limit")
 
 
 @app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
@@ -400,7 +400,7 @@ def _with_client(target: Target, use: Callable[[Client], Coroutine[Any, Any, Res
 def _value(value: str | None, file: Path | None) -> bytes:
     """Return the value given as an argument or in a file. Reading stops at the highest limit that a node can have."""
     if (value is None) == (file is None):
-        raise InvalidArgument("give the value either as VALUE or with --file, which takes - for a pipe")
+        raise InvalidArgument("give the value either as VALUE or with --file (- for standard input)")
     if file is None:
         return os.fsencode(value or "")
     with open_input(file) as source:
@@ -414,7 +414,7 @@ def _value(value: str | None, file: Path | None) -> bytes:
 
 
 def _not_found(key: str) -> int:
-    say(f"aegis: key {key!r} is not there")
+    say(f"aegis: key {key!r} doesn't exist")
     return exit_codes.NOT_FOUND
 
 
@@ -430,5 +430,5 @@ def _print_done(record: dict[str, Any], format: Format) -> None:
     """Print the version of a written key for scripts; for people, print nothing."""
     if format.output != "table":
         line = text_or_base64("key", os.fsencode(record["key"]))
-        with report("the write is done"):
+        with report("the write succeeded"):
             print_record({**line, **{name: value for name, value in record.items() if name != "key"}}, format.output)

@@ -127,7 +127,7 @@ def limit(*, rows: int = 0, bytes: int = 0, target: Target = TARGET) -> None:
         The maximum total size of the changes, in bytes. 0 leaves the limit unchanged.
     """
     if not (rows or bytes):
-        raise InvalidArgument("no limit is given: give --rows or --bytes, above 0")
+        raise InvalidArgument("no limit was given: set --rows or --bytes to a value above 0")
     _in_shards(target, lambda topology, shard: topology.write(shard, LimitHistory(rows, bytes)))
 
 
@@ -143,7 +143,7 @@ def compact(revision: int | None = None, /, *, target: Target = TARGET) -> None:
 
     async def discard(topology: Topology, shard: Shard) -> None:
         if revision is not None and len(topology.layout.map) > 1:
-            raise InvalidArgument("each shard has its own revisions: leave out REVISION")
+            raise InvalidArgument("each shard has its own revisions: omit REVISION")
         header = (await topology.ask(shard, TrackingStats())).header
         if header.history_id:
             await topology.write(shard, Compact(header.revision if revision is None else revision))

@@ -52,7 +52,7 @@ def lock(
         The maximum time in seconds to wait for the lock. 0 tries once. Default: no limit.
     """
     if not command:
-        raise InvalidArgument("no command is given: write  aegis lock NAME -- COMMAND")
+        raise InvalidArgument("no command was given: use `aegis lock NAME -- COMMAND`")
 
     async def main() -> int:
         async with target.connect() as db, db.semaphore(os.fsencode(name), slots, ttl=ttl, timeout=wait) as held:
@@ -87,7 +87,7 @@ def elect(
         The time in seconds after which an unreachable leader is replaced.
     """
     if observe and value is not None:
-        raise InvalidArgument("--observe doesn't campaign: leave out VALUE")
+        raise InvalidArgument("--observe doesn't campaign: omit VALUE")
     own = os.fsencode(f"{socket.gethostname()}:{os.getpid()}" if value is None else value)
 
     def show(leader: Leader | None) -> None:

@@ -26,7 +26,7 @@ EPILOGUE = (
     "conflict,\n6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."
 )
 
-TOO_MANY_FILES = "this process may not open more files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
+TOO_MANY_FILES = "too many open files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
 
 _DEBUG = "--debug"
 

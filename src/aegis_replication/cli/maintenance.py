@@ -47,7 +47,7 @@ def drain(
         partial(Cluster.drain, node=node),
         steps_left=lambda overview: sum(row.leader == node for row in overview.shards),
         doing=f"draining {node}",
-        done=f"{node} leads nothing. To undo:  aegis node resume {node}",
+        done=f"{node} is drained. To undo:  aegis node resume {node}",
     )
 
     async def with_shards(db: Client) -> None:
@@ -58,7 +58,9 @@ def drain(
     async def without_shards(db: Client) -> str:
         if options.dry_run:
             return f"{node} would transfer leadership if it leads; nothing was changed (--dry-run)"
-        return f"{await Cluster(db).drain(node)} leads. In a cluster without shards {node} may be elected again"
+        return (
+            f"{await Cluster(db).drain(node)} is the leader. In a cluster without shards, {node} may be elected again"
+        )
 
     run(_by_kind(node, with_shards, without_shards, target, format))
 
@@ -88,7 +90,7 @@ def decommission(
 
     async def without_shards(db: Client) -> str:
         if options.dry_run:
-            return f"{node} would be removed, unless no majority were left; nothing was changed (--dry-run)"
+            return f"{node} would be removed, provided that a majority remains; nothing was changed (--dry-run)"
         await db.remove_node(node)
         return order.done
 
@@ -109,12 +111,12 @@ def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
     """
 
     async def with_shards(db: Client) -> None:
-        overview, outcome = await Cluster(db).resume(node), f"{node} may hold and lead shards"
+        overview, outcome = await Cluster(db).resume(node), f"{node} can hold and lead shards again"
         with report(outcome):
             print_steps(overview, format.output)
         say(f"aegis: {outcome}")
         if not overview.sharding.auto_rebalance:
-            say(f"aegis: auto_rebalance is off: give {node} its share with  aegis shard rebalance")
+            say(f"aegis: auto_rebalance is off: to move shards back to {node}, run  aegis shard rebalance")
 
     async def without_shards(_: Client) -> str:
         return f"nothing was changed: in a cluster without shards {node} doesn't stay drained"
@@ -136,7 +138,7 @@ async def _by_kind(
             return
         names = [row.node for row in (await db.members()).members]
         if node not in names:
-            raise UnknownMember(f"{node} is not a node of this cluster: name one of {', '.join(names)}")
+            raise UnknownMember(f"{node} is not a node of this cluster: choose one of {', '.join(names)}")
         outcome = await without_shards(db)
         say(f"aegis: {outcome}")
         members = await db.members()

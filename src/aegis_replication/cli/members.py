@@ -49,11 +49,11 @@ def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     members = _with_client(target, lambda db, _: db.members())
     print_members(members, format)
     if members.pending:
-        say(f"aegis: a change is under way: {members.pending}")
+        say(f"aegis: a membership change is in progress: {members.pending}")
     _tell_refused(members)
     behind = _behind(members)
     if behind:
-        say(f"aegis: format {members.format} is written until all members support a newer one: {behind}")
+        say(f"aegis: the cluster uses format {members.format} until all members support a newer one: {behind}")
 
 
 @add_app.default
@@ -90,7 +90,7 @@ def add(
     _done(members, name, format)
     if learner and (row := members.find(name)) is not None and row.role == "joining":
         raise ChangeRefused(
-            f"{name} was to become a voter before, and will: to keep it a learner, aegis node demote {name}"
+            f"{name} is already scheduled for promotion to voter: to keep it a learner, run `aegis node demote {name}`"
         )
 
 
@@ -112,7 +112,7 @@ def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
         return
     members = _change(target, lambda db, _: db.remove_node(node))
     say(f"aegis: {node} is no longer a member: stop it")
-    with report("the change is made"):
+    with report("the change was made"):
         print_members(members, format)
 
 
@@ -170,7 +170,7 @@ def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET
 def _named(text: str) -> tuple[NodeId, str]:
     name, separator, address = text.partition("=")
     if not separator or not name or not address:
-        raise InvalidArgument(f"{text!r} names no node and address: write NAME=HOST:PORT, such as n4=10.0.0.4:7481")
+        raise InvalidArgument(f"{text!r} is not a node name and address: use NAME=HOST:PORT, such as n4=10.0.0.4:7481")
     return name, address
 
 
@@ -181,7 +181,7 @@ def _change(
     try:
         return _with_client(target, work, watched=watched)
     except KeyboardInterrupt:
-        say("aegis: a change that has begun continues in the background: see aegis node list")
+        say("aegis: if the change has started, it continues in the background: see aegis node list")
         raise
     except DeadlineExceeded as error:
         raise UnderWay(str(error)) from error
@@ -204,7 +204,7 @@ def _with_client(
                     return
                 if not is_begun:
                     is_begun, total = True, row.match_index + row.lag_entries
-                    shown.begin(f"{watched} catches up", total)
+                    shown.begin(f"{watched} is catching up", total)
                 shown.update(min(row.match_index, total))
 
             async with target.connect() as database:
@@ -221,11 +221,11 @@ def _with_client(
 def _done(members: MemberList, node: NodeId, format: Format) -> None:
     row = members.find(node)
     if row is None:
-        raise UnknownMember(f"{node} was removed meanwhile")
-    what = {"joining": "is a learner, and a voter as soon as it has caught up", "leaving": "is being removed"}
+        raise UnknownMember(f"{node} was removed in the meantime")
+    what = {"joining": "is a learner, and becomes a voter once it has caught up", "leaving": "is being removed"}
     say(f"aegis: {node} {what.get(row.role, f'is a {row.role}')}")
     _tell_refused(members)
-    with report("the change is made"):
+    with report("the change was made"):
         print_members(members, format)
 
 

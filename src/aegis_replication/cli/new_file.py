@@ -24,7 +24,7 @@ _OTHER_FORMATS: Final = {
 def new_file(file: Path, *, force: bool) -> AbstractContextManager[BinaryIO]:
     """Return `atomic_output(file)`. Without `force`, raises InvalidArgument if the file exists."""
     if os.path.exists(resolve_output(file)) and not force:
-        raise InvalidArgument(f"{file} exists: give another name, or --force")
+        raise InvalidArgument(f"{file} already exists: give another name, or use --force")
     return atomic_output(file)
 
 
@@ -33,11 +33,13 @@ def check_export_name(file: Path) -> None:
     extension = file.suffix[1:].lower()
     if extension in _COMPRESSORS:
         raise InvalidArgument(
-            f"{file}: an export is not compressed: name it .jsonl, or run  "
-            f"aegis export | {_COMPRESSORS[extension]} > {as_word(file)}"
+            f"{file}: an export is not compressed: use the extension .jsonl, or run  aegis export | "
+            f"{_COMPRESSORS[extension]} > {as_word(file)}"
         )
     if extension in _OTHER_FORMATS:
-        raise InvalidArgument(f"{file}: JSON lines are written, not {extension.upper()}: name it .jsonl")
+        raise InvalidArgument(
+            f"{file}: the export format is JSON Lines, not {extension.upper()}: use the extension .jsonl"
+        )
 
 
 def warn_of_misleading_name(file: Path, reader: str) -> None:

@@ -191,7 +191,8 @@ def start(
     """
     if not __debug__:
         raise ConfigError(
-            "this Python runs without assertions (-O or PYTHONOPTIMIZE), and they guard your data: start it without"
+            "assertions are disabled (-O or PYTHONOPTIMIZE), but the node relies on them to protect data: run Python "
+            "without that option"
         )
     settings = load_node_config(
         config,
@@ -289,7 +290,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
             await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
         what = "" if isinstance(reason, EXPECTED_FAILURES) else "a bug of ours, "
-        tell(node.id, f"stopped by itself ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
+        tell(node.id, f"stopped after a failure ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
         return exit_codes.ERROR
     failed.cancel()
     if not await node.drain() and node.has_successors:

@@ -30,8 +30,8 @@ _LINES_ABOVE_MAX: Final = 20
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=.?"?', re.IGNORECASE)  # a tab is stripped off
 _NAMES_SHOWN: Final = 8
 _ENCODING_HINT: Final = (
-    "save the file as UTF-8, or name its encoding, such as --encoding cp1252; bytes that are no text go into "
-    "key_base64 and value_base64"
+    "save the file as UTF-8, or specify its encoding, such as --encoding cp1252; put binary data in key_base64 and "
+    "value_base64"
 )
 
 Tell = Callable[[str], None]
@@ -99,10 +99,10 @@ def _json_hint(text: str) -> str:
     """Return what to do about a line that is no JSON object."""
     match text.lstrip()[0]:
         case "[":
-            return 'is it a JSON array? Write one object a line, as  jq -c ".[]"  does'
+            return 'is it a JSON array? Write one object per line, as  jq -c ".[]"  does'
         case "{" | "}":
-            return "write one object a line, with nothing after it, as  jq -c .  does"
-    return "write one object a line; if this is CSV, say so with --as csv"
+            return "write one object per line, with nothing after it, as  jq -c .  does"
+    return "write one object per line; if this is CSV, use --as csv"
 
 
 # --- CSV ------------------------------------------------------------------------------------------------------------
@@ -118,7 +118,10 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
     if others := _others(names, places):
         tell(_left_out(where, others))
     if style["skipinitialspace"]:
-        tell(f"aegis: {where}: blanks after a {style['delimiter']!r} are left out, as before the quotation marks here")
+        tell(
+            f"aegis: {where}: spaces after a {style['delimiter']!r} are ignored, because this line has spaces before "
+            "a quoted field"
+        )
     least = max(at for at, each in enumerate(names, 1) if each.strip())  # cells behind that may be missing
     padded = [field for field, place in places.items() if names[place] != names[place].strip()]
     for number, row, read_bytes in rows:
@@ -126,17 +129,17 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
             continue
         where = f"{name}:{number}"
         if row[0].lstrip(MARK) == names[0] and row[1:] == names[1:]:
-            tell(f"aegis: {where}: not imported: the names of the columns again; was a file appended to another?")
+            tell(f"aegis: {where}: skipped a repeated header line; were two files concatenated?")
             continue
         if len(row) < least or any(row[len(names) :]):
             named = "the first line" if header.number == 1 else f"line {header.number}"
             cure = f"put quotation marks around a field that holds a {style['delimiter']!r}"
             if len(row) < least:
                 cure = "complete the line, or remove it"
-            raise BadLine(f"{where}: {len(row)} fields where {named} names {len(names)}: {cure}")
+            raise BadLine(f"{where}: found {len(row)} fields, but {named} has {len(names)}: {cure}")
         given = {field: row[place] for field, place in places.items()}
         if found := next((given[field] for field in padded if given[field] != given[field].strip()), None):
-            tell(f"aegis: {where}: blanks around {shortened(found)} are kept, unlike those around the columns' names")
+            tell(f"aegis: {where}: spaces around {shortened(found)} are kept, unlike those around the column names")
             padded.clear()
         key, value = _cell("key", given), _cell("value", given)
         if any(map(str.strip, filter(None, key))):
@@ -149,7 +152,7 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
             )
         elif any(value):
             shown = shortened(value[0] or value[1])
-            raise BadLine(f"{where}: no key beside the value {shown}: give it one, or remove the line")
+            raise BadLine(f"{where}: the value {shown} has no key: add a key, or remove the line")
 
 
 def _cell(field: str, given: dict[str, str]) -> tuple[str | None, str | None]:
@@ -179,7 +182,7 @@ def _rows(
             yield number, row, latest.read_bytes
             number = latest.number + 1
     except csv.Error as error:
-        raise BadLine(f"{name}:{number}: not CSV ({error}): is there a quotation mark too few or too many?") from None
+        raise BadLine(f"{name}:{number}: not CSV ({error}): check for unbalanced quotation marks") from None
 
 
 def _find_header(lines: Iterator[TextLine], name: str, tell: Tell) -> tuple[TextLine, dict[str, Any]]:
@@ -197,7 +200,7 @@ def _find_header(lines: Iterator[TextLine], name: str, tell: Tell) -> tuple[Text
     if not above:
         raise BadLine(f"{name}: empty: the first line must name the columns, such as key,value")
     if above[0].text.lstrip().startswith(("{", "[")):
-        raise BadLine(f"{name}:{above[0].number}: not CSV: if this is JSON lines, say so with --as jsonl")
+        raise BadLine(f"{name}:{above[0].number}: not CSV: if this is JSON Lines, use --as jsonl")
     names = max((_cells(above[0], {"delimiter": delimiter}) for delimiter in _DELIMITERS), key=len)
     missing = next(field for field in ("key", "value") if not _names_one(names, field))
     raise BadLine(
@@ -211,10 +214,10 @@ def _leave_out(above: Sequence[TextLine], header: TextLine, style: dict[str, Any
     for line in above:
         if sum(map(bool, _cells(line, style))) > 1:
             raise BadLine(
-                f"{name}:{line.number}: several fields above line {header.number}, which names the columns: remove the "
-                "lines above it"
+                f"{name}:{line.number}: found data above the header in line {header.number}: remove the lines above "
+                "the header"
             )
-        tell(f"aegis: {name}:{line.number}: not imported: {line.text.strip()[:80]!r}, above the names of the columns")
+        tell(f"aegis: {name}:{line.number}: skipped {line.text.strip()[:80]!r}, which is above the header")
 
 
 def _cells(line: TextLine, style: dict[str, Any]) -> list[str]:
@@ -263,21 +266,21 @@ def _others(names: Sequence[str], places: dict[str, int]) -> list[str]:
 def _left_out(where: str, names: Sequence[str]) -> str:
     shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
-    return f"aegis: {where}: not imported: {shown}{more}; only a key and its value are"
+    return f"aegis: {where}: not imported: {shown}{more}; only the key and the value are imported"
 
 
 def _expiry(given: dict[str, Any], where: str) -> int:
     """Return the field `expires_ms`, or 0 if it is missing or empty."""
     text = str(given.get("expires_ms") or "").strip()
     if text and not re.fullmatch(r"0|[0-9]{12,14}", text):
-        raise BadLine(f"{where}: expires_ms is {shortened(text)}: give Unix time in milliseconds, or leave it out")
+        raise BadLine(f"{where}: expires_ms is {shortened(text)}: give Unix time in milliseconds, or omit it")
     return int(text or 0)
 
 
 def _content(field: str, text: Any, encoded: Any, where: str) -> bytes:
     """Return the bytes of the key or the value, given as text or as base64."""
     if text is not None and encoded is not None:
-        raise BadLine(f"{where}: both {field} and {field}_base64: leave one of them out")
+        raise BadLine(f"{where}: both {field} and {field}_base64 are given: remove one of them")
     if isinstance(text, str):
         return text.encode("utf-8", "surrogatepass")
     if not isinstance(encoded, str):

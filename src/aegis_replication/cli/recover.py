@@ -62,27 +62,29 @@ def recover(
             shard_recovery.show(directories, format.output)
         return
     if abandon:
-        raise InvalidArgument("--abandon is for the directories of a sharded cluster: leave it out")
+        raise InvalidArgument("--abandon applies only to a sharded cluster: omit it")
     if not directories or (unsafe and len(directories) != 1):
-        raise InvalidArgument("name the data directories to compare, or with --unsafe the one to go on with")
+        raise InvalidArgument("give the data directories to compare or, with --unsafe, the one to recover from")
     survivors = [read_survivor(directory) for directory in directories]
     if len({each.cluster for each in survivors}) > 1:
-        raise InvalidArgument(f"directories of several clusters: {', '.join(sorted({e.cluster for e in survivors}))}")
+        raise InvalidArgument(
+            f"the directories belong to different clusters: {', '.join(sorted({e.cluster for e in survivors}))}"
+        )
     best = best_of(survivors)
     if not unsafe:
         rows = [{**msgspec.structs.asdict(each), "is_best": each.last == best.last} for each in survivors]
         columns = ("directory", "node", "last_term", "last_index", "snapshot_index", "voters", "is_best")
         print_rows(rows, format.output, columns=columns, titles={"is_best": "best"})
         again = f"aegis cluster recover {as_word(best.directory)} --unsafe"
-        say(f"aegis: nothing was changed; to go on with {best.node}: {again}")
+        say(f"aegis: nothing was changed; to recover from {best.node}: {again}")
         return
     _warn(best)
     confirm(best.node, yes=yes)
     done = recover_alone(directories[0], now_ms=time.time_ns() // 1_000_000, random=SystemRandom())
     if format.output == "table":
         say(
-            f"aegis: {done.node} is the only voter since entry {done.index} of term {done.term}; `aegis status` "
-            "shows it from now on. Start it, then add nodes with empty directories (--join)"
+            f"aegis: {done.node} is the only voter as of entry {done.index} of term {done.term}; `aegis status` will "
+            "report this recovery. Start the node, then add nodes with empty directories (--join)"
         )
     else:
         with report(f"{done.node} is the only voter"):
@@ -97,12 +99,17 @@ def _is_sharded(directory: Path) -> bool:
 
 def _warn(survivor: Survivor) -> None:
     lost = ", ".join(survivor.lost)
-    known = f"{survivor.node} of cluster {survivor.cluster} knows entries up to {survivor.last_index} of term"
+    known = f"{survivor.node} of cluster {survivor.cluster} has entries up to {survivor.last_index} of term"
     if not lost:
-        say(f"aegis: {known} {survivor.last_term}, and is the only voter already: nothing is lost by doing it again.")
+        say(
+            f"aegis: {known} {survivor.last_term}, and is already the only voter: repeating the recovery loses nothing."
+        )
         return
     say(f"aegis: {known} {survivor.last_term}.")
-    say(f"  What only {lost} had after that is lost, even if it was acknowledged.")
+    say(f"  Later entries that only {lost} had are lost, even if they were acknowledged.")
     say("  Entries that were never acknowledged may become part of the state.")
-    say(f"  Only the CRDT objects of {survivor.node} stay: first save those of others by `aegis crdt export`.")
+    say(
+        f"  Only the CRDT objects of {survivor.node} are kept: first save those of other nodes with `aegis crdt "
+        "export`."
+    )
     say("  Never start the directories of the lost nodes again: move them away.")

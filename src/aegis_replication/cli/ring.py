@@ -77,7 +77,9 @@ def plan(
     """
     before = _placement(algorithm, [*_nodes(specs), *_listed(nodes)], vnodes)
     if not before.nodes:
-        raise InvalidArgument("no nodes: name some, as in  aegis ring plan n1 n2 n3,  or say how many: --nodes 3")
+        raise InvalidArgument(
+            "no nodes were given: list them, as in  aegis ring plan n1 n2 n3,  or give a number: --nodes 3"
+        )
     after = before.copy()
     for id in remove:
         after.remove_node(id)
@@ -168,7 +170,7 @@ def lookup(
         Explain each key's placement step by step.
     """
     if not keys:
-        raise InvalidArgument("no keys: name some, as in  aegis ring lookup user:123 --nodes 3")
+        raise InvalidArgument("no keys were given: list them, as in  aegis ring lookup user:123 --nodes 3")
     placement = _placement(algorithm, _listed(nodes), vnodes)
     rows: list[dict[str, Any]] = []
     for key in keys:
@@ -253,18 +255,18 @@ def _print_balance(stats: PlacementStats) -> None:
         }
         for share in stats.shares
     ]
-    print_rows(rows, "table", columns=("node", "share", "due", ""), titles={"due": "of its due"})
+    print_rows(rows, "table", columns=("node", "share", "due", ""), titles={"due": "of fair share"})
     how = "exact" if stats.exact else f"estimated from {stats.sample_count:,} positions"
     print(
         f"{stats.algorithm} of {stats.node_count} nodes: the fullest has {stats.max_over_mean:.2f}, the emptiest "
-        f"{stats.min_over_mean:.2f} of its due ({how}; | marks what is due)"
+        f"{stats.min_over_mean:.2f} of its fair share ({how}; | marks the fair share)"
     )
 
 
 def _print_movement(moved: MovementPlan) -> None:
     how = "exact" if moved.exact else f"estimated from {moved.sample_count:,} positions"
     print(f"\nto copy: {moved.moved_fraction:.2%} of all replicas ({how})")
-    print(f"the least possible: {moved.ideal_fraction:.2%}")
+    print(f"theoretical minimum: {moved.ideal_fraction:.2%}")
     rows = [
         {"from": move.source, "to": move.target, "part": f"{move.fraction:.2%}"} for move in moved.moves[:MOVES_SHOWN]
     ]

@@ -28,10 +28,10 @@ def _cluster_differences(reporting: Mapping[str, Mapping[str, Any]], leader: str
     for name, node in reporting.items():
         for key, value in reporting.get(leader or name, node)["cluster_settings"].items():
             if (own := node["settings"].get(key, value)) != value:
-                advice = "remove the node's own setting, or see aegis cluster settings"
+                advice = "remove the setting from the node, or see aegis cluster settings"
                 if own == node["cluster_settings"][key]:
                     advice = "the node has not received the change yet"
-                yield f"{name} uses {key} = {own}, the cluster {value}: {advice}"
+                yield f"{name} uses {key} = {own}, but the cluster uses {value}: {advice}"
 
 
 def _mutual_differences(settings: Mapping[str, Mapping[str, Any]], keys: Sequence[str], template: str) -> Iterator[str]:

@@ -61,7 +61,7 @@ def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None
         The keys to look up. They don't have to exist.
     """
     if not keys:
-        raise InvalidArgument("no key is named: give one or more, as in  aegis shard lookup user/7")
+        raise InvalidArgument("no key was given: give one or more, as in  aegis shard lookup user/7")
     shards, rows = _with_shards(target, _shard_map), []
     for key in map(os.fsencode, keys):
         route = shards.route_write(key)
@@ -99,12 +99,12 @@ def move(
         partial(Cluster.move, shard=shard, source=old, target=new),
         steps_left=lambda overview: sum(row.shard == shard and new in row.targets for row in overview.moving),
         doing=f"moving shard {shard}",
-        done=f"shard {shard} is on {new}, and not on {old}",
+        done=f"shard {shard} has moved from {old} to {new}",
     )
     if _with_shards(target, lambda db: execute(db, order, options, format.output)).sharding.auto_rebalance:
         say(
-            "aegis: auto_rebalance is on, and may even this out with another move. To place replicas by hand:  "
-            "aegis shard policy --auto-rebalance off"
+            "aegis: auto_rebalance is on, so a later move may undo this one. To place replicas by hand:  aegis shard "
+            "policy --auto-rebalance off"
         )
 
 
@@ -139,7 +139,7 @@ def split(
             partial(Cluster.split, shard=shard, at=key),
             steps_left=lambda overview: int(shard in overview.splitting),
             doing=f"splitting shard {shard}",
-            done=f"shard {shard} is split {where}: see aegis shard map",
+            done=f"shard {shard} was split {where}: see aegis shard map",
             forecast=f"shard {shard} would split {where}",
         )
         await execute(db, order, options, format.output)
@@ -207,7 +207,7 @@ def policy(
     if options != WAIT_OPTIONS:
         raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
     overview = _with_shards(target, lambda db: db.manage(request))
-    with nullcontext() if request == SetPolicy() else report("the policy is set"):
+    with nullcontext() if request == SetPolicy() else report("the policy was changed"):
         print_record(msgspec.structs.asdict(overview.sharding) | {"shard_count": len(overview.shards)}, format.output)
 
 
@@ -244,8 +244,8 @@ async def _shard_map(db: Client) -> ShardMap:
     shards = await db.shard_map()
     if shards is None:
         raise InvalidArgument(
-            "this cluster has no shards: each node holds all keys (aegis node list). Only a new cluster can have them: "
-            "aegis node start --shards 16"
+            "this cluster has no shards: each node holds all keys (aegis node list). Sharding can be enabled only for "
+            "a new cluster: aegis node start --shards 16"
         )
     return shards
 

@@ -78,7 +78,7 @@ async def execute(db: Client, order: Order, options: WaitOptions, output: str) -
     if options.wait:
         overview, outcome = await _follow(db, order, options.within), order.done
     else:
-        overview, outcome = await db.manage(order.request), f"{order.doing} has begun, and {_GOES_ON}"
+        overview, outcome = await db.manage(order.request), f"{order.doing} has started, and {_GOES_ON}"
         say_notes(overview)
     if output != "table" or not options.wait:
         with report(outcome):
@@ -119,7 +119,7 @@ async def _follow(db: Client, order: Order, seconds: float) -> ShardOverview:
         except DeadlineExceeded as error:
             raise UnderWay(f"{order.doing}: {error}") from error
         except asyncio.CancelledError:
-            say(f"aegis: if {order.doing} has begun, {_GOES_ON}")
+            say(f"aegis: if {order.doing} has started, {_GOES_ON}")
             raise
         if total:
             shown.end()

@@ -10,7 +10,7 @@ from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardO
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
-_LEGEND = "L leads, o follows, + is copied here, - moves away, ! is missing"
+_LEGEND = "L leader, o follower, + being added, - being removed, ! missing"
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ def _mark(node: NodeId, shard: ShardRow, move: MoveRow | None) -> str:
 
 def _node_cells(row: NodeRow) -> dict[str, Any]:
     """Return the table's row for a node."""
-    state = [row.state, *([] if row.is_answering else [f"silent for {time_text(row.silent_ms / 1000.0)}"])]
+    state = [row.state, *([] if row.is_answering else [f"unreachable for {time_text(row.silent_ms / 1000.0)}"])]
     return {
         "node": row.node,
         "state": state,
@@ -156,14 +156,14 @@ def _copied(step: Step) -> str | None:
 def headline(overview: ShardOverview) -> str:
     """Return one line with the number of shards, what they hold, and what moves."""
     keys, size_bytes = sum(row.keys for row in overview.shards), sum(row.size_bytes for row in overview.shards)
-    short = f" ({len(overview.under_replicated)} with fewer)" if overview.under_replicated else ""
-    moves = "nothing moves" if overview.is_at_rest else "not all have their wanted leader"
+    short = f" ({len(overview.under_replicated)} under-replicated)" if overview.under_replicated else ""
+    moves = "no moves in progress" if overview.is_at_rest else "some shards aren't led by their preferred leader"
     if overview.splitting:
         moves = f"splitting {named_shards(overview.splitting)}"
     elif overview.moving or overview.planned:
         moves = (
-            f"{counted(len(overview.moving), 'move')} under way, {len(overview.planned)} planned, "
-            f"about {time_text(overview.remaining_s)} left"
+            f"{counted(len(overview.moving), 'move')} in progress, {len(overview.planned)} planned, about "
+            f"{time_text(overview.remaining_s)} left"
         )
     return (
         f"{counted(len(overview.shards), 'shard')} of {counted(overview.sharding.replication_factor, 'replica')}"

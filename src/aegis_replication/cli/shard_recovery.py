@@ -24,7 +24,7 @@ def show(directories: Sequence[Path], output: str) -> None:
     _warn(plan)
     abandon = f" --abandon {','.join(map(str, missing))}" if (missing := plan.shards("missing")) else ""
     again = f"aegis cluster recover {' '.join(map(as_word, directories))} --unsafe{abandon}"
-    say(f"aegis: nothing was changed; to go on: {again}")
+    say(f"aegis: nothing was changed; to recover: {again}")
 
 
 def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str) -> None:
@@ -43,7 +43,7 @@ def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str
     done = recover_shards(directories, now_ms=now_ms, random=SystemRandom(), abandon=shards, confirm=ask)
     result = f"the cluster consists of {', '.join(done.nodes)}"
     if output == "table":
-        say(f"aegis: {result} now. Start each, then add nodes with empty directories (--join)")
+        say(f"aegis: {result} now. Start these nodes, then add nodes with empty directories (--join)")
     else:
         with report(result):
             print_record(msgspec.to_builtins(done), output)
@@ -52,18 +52,21 @@ def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str
 def _warn(plan: ShardRecovery) -> None:
     """Say what the recovery keeps, and what it can't."""
     without = f", without {', '.join(plan.removed)}" if plan.removed else ""
-    say(f"aegis: cluster {plan.cluster} would go on with {', '.join(plan.nodes)}{without}.")
+    say(f"aegis: cluster {plan.cluster} would continue with {', '.join(plan.nodes)}{without}.")
     for state, text in (
         ("complete", "Shards that keep all acknowledged writes"),
-        ("unsure", "Shards that lose what only the lost nodes had, even if it was acknowledged"),
-        ("missing", "Shards that no survivor holds, and that lose all keys"),
+        ("unsure", "Shards that lose any writes that only the lost nodes had, even acknowledged ones"),
+        ("missing", "Shards that have no surviving replica and lose all keys"),
     ):
         if shards := plan.shards(state):
             say(f"  {text}: {', '.join(map(str, shards))}.")
     if plan.shards("unsure") or plan.shards("missing"):
-        say("  A transaction over shards may be left half done where one of them loses writes. No lock stays.")
+        say(
+            "  A cross-shard transaction may be left partly applied if one of its shards loses writes. All locks are "
+            "released."
+        )
     if plan.groups[0].state != "complete":
-        say("  The last changes of users, tokens and the settings for shards may be lost.")
+        say("  Recent changes to users, tokens and the sharding policy may be lost.")
     say("  The survivors keep their CRDT objects; changes that only lost nodes had are gone.")
     say("  Entries that were never acknowledged may become part of the state.")
     say("  Stop all other nodes, and never start their directories again: move them away.")

@@ -31,16 +31,25 @@ def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> I
     known = {row.id for row in rows}.union(*map(_replicas, nodes))
     # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
     if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
-        yield f"no node leads {named_shards(leaderless)}: calls for their keys wait; start the nodes that are down"
+        yield (
+            f"no leader for {named_shards(leaderless)}: requests for their keys are blocked; start the nodes that are "
+            "down"
+        )
     if overview is None:
         return
     short = {row.id: len(row.copies) for row in rows if row.id in overview.under_replicated}
     for count in sorted(set(short.values())):
         named = named_shards(shard for shard in short if short[shard] == count)
-        yield f"too few copies, {count} of {overview.sharding.replication_factor}: {named}; see aegis shard map"
+        yield (
+            f"under-replicated, {count} of {overview.sharding.replication_factor} replicas: {named}; see aegis shard "
+            "map"
+        )
     for row in overview.nodes:
         if row.state == "lost" and not row.replicas:
-            yield f"{row.node} is lost, and others hold its shards: start it, or  aegis node decommission {row.node}"
+            yield (
+                f"{row.node} is lost, and its replicas were rebuilt on other nodes: start it, or run  aegis node "
+                f"decommission {row.node}"
+            )
     for node in nodes if overview.is_at_rest else ():
         apart = [
             shard

@@ -95,7 +95,7 @@ def simulate(
         return exit_codes.OK
     if mutant == "list":
         rows = [{"name": each.name, "leaves_out": each.leaves_out} for each in MUTANTS]
-        print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "what is left out"})
+        print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "injected bug"})
         return exit_codes.OK
     wanted = _seeds(seeds, seed, first_seed)
     if workers < 1:
@@ -131,13 +131,13 @@ def simulate(
         options = "".join(f" --{name} {given}" for name, given in chosen.items() if given)
         options += " --transactions" if transactions else ""
         options += " --crdt" if crdt else ""
-        say(f"aegis: {len(failed)} of {len(done)} runs failed; once more: {again}{options}")
+        say(f"aegis: {len(failed)} of {len(done)} runs failed; to reproduce: {again}{options}")
     if record is not None and report.failures:
         save_recording(record, report)
-        say(f"wrote {record}: play it again with  aegis replay {as_word(record)}")
+        say(f"wrote {record}: replay it with  aegis replay {as_word(record)}")
     _print_report(report, format.output)
     if report.is_good:
-        say(f"passed: no promise was broken in {len(done):,} run{'s' if len(done) != 1 else ''}")
+        say(f"passed: no invariant was violated in {len(done):,} run{'s' if len(done) != 1 else ''}")
     return exit_codes.OK if report.is_good else exit_codes.ERROR
 
 
@@ -161,7 +161,7 @@ def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
         shown = {"seed": recording.seed, "mutant": recording.mutant, "violation": violation}
         print_json(msgspec.to_builtins(shown), indent=2 if format.output == "json" else 0)
     if violation is None:
-        say(f"seed {recording.seed} no longer breaks anything (it was recorded by version {recording.version})")
+        say(f"seed {recording.seed} no longer violates an invariant (it was recorded by version {recording.version})")
         return exit_codes.OK
     said = f"seed {violation.seed}, step {violation.step}: {violation.invariant}: {violation.detail}"
     say(*said.split("\n"))
@@ -170,7 +170,7 @@ def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
 
 def _seeds(count: int | None, one: int | None, first: int) -> list[int]:
     if one is not None and count is not None:
-        raise InvalidArgument("--seed and --seeds: give one of them")
+        raise InvalidArgument("--seed and --seeds can't be combined: give one of them")
     if one is not None:
         return [one]
     wanted = 100 if count is None else count

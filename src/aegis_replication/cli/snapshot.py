@@ -85,7 +85,7 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
         reader = _open(path)
         try:
             if reader.group == CATALOG_GROUP:
-                raise InvalidArgument(f"{path} is the catalog and holds no keys: name the snapshot of a shard")
+                raise InvalidArgument(f"{path} is the catalog and holds no keys: give the snapshot of a shard")
             _print(_pieces(reader), format.output)
         finally:
             reader.close()
@@ -129,12 +129,14 @@ def _only_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
     """Return the snapshot of the directory at `path`. Raises InvalidArgument if it has none, or is sharded."""
     if inspection.identity.is_sharded:
         raise InvalidArgument(
-            f"{path} holds shards, each with a snapshot of its own: name one of the files that `aegis snapshot list "
-            f"{as_word(path)}` shows, or get all keys with `aegis export`"
+            f"{path} has one snapshot per shard: give one of the files listed by `aegis snapshot list "
+            f"{as_word(path)}`, or get all keys with `aegis export`"
         )
     found = next((each for each in inspection.snapshots() if each.group == DATA_GROUP), None)
     if found is None:
-        raise InvalidArgument(f"{path} has no snapshot yet: all is still in the log (aegis wal dump {as_word(path)})")
+        raise InvalidArgument(
+            f"{path} has no snapshot yet: all data is still in the log (aegis wal dump {as_word(path)})"
+        )
     return found
 
 
@@ -144,7 +146,7 @@ def _open(path: Path) -> SnapshotReader:
     with path.open("rb") as file:
         if file.read(len(MAGIC)) != MAGIC:
             raise InvalidArgument(
-                f"{path} is not a backup or snapshot, or its first bytes are damaged: name another file"
+                f"{path} is not a backup or snapshot, or its first bytes are damaged: give another file"
             )
     return SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))
 

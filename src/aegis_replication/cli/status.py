@@ -83,7 +83,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         try:
             overview = _overview(nodes, leader, target)
         except (AegisError, OSError) as error:
-            problems.append(f"copies and moves of shards are unknown: {error}")
+            problems.append(f"the shards' replicas and moves are unknown: {error}")
         rows = [row | metrics for row, metrics in zip(rows, shard_metrics(nodes, overview), strict=True)]
         problems += shard_problems(nodes, overview)
     differences = list(setting_differences(nodes, leader))
@@ -109,7 +109,9 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 def _overview(nodes: list[dict[str, Any]], leader: str | None, target: Target) -> ShardOverview:
     """Return the shards as the catalog's leader sees them. Raises Unavailable if there is none, or it doesn't say."""
     if leader is None:
-        raise Unavailable("the catalog has no leader. Shards that have one are served, and nothing moves")
+        raise Unavailable(
+            "the catalog has no leader: shards that have a leader still serve requests, but no replicas move"
+        )
     address = next(node["address"] for node in nodes if node["node"] == leader)
     return ask_overview(
         target.url(address), timeout=target.timeout, cluster=target.cluster, tls=target.tls(), login=target.login()
@@ -125,9 +127,11 @@ def _problems(
     problems += [f"{row['node']}: {row['repair']}" for row in rows if row["repair"]]
     problems += [f"{row['node']}: {row['disk_full']}" for row in rows if row["disk_full"]]
     problems += dict.fromkeys(row["states_differ"] for row in rows if row["states_differ"])
-    problems += [f"{node} is a voter, and its own directory doesn't say so: see aegis node list" for node in locked_out]
+    problems += [
+        f"{node} is a voter, but its data directory doesn't record that: see aegis node list" for node in locked_out
+    ]
     if leader is None:
-        problems.append("no node leads with a majority")
+        problems.append("there is no leader with a majority")
         problems += [
             f"{row['node']} is refused by {by}: {why}" for row in rows for by, why in row["refused_by"].items()
         ]
@@ -170,18 +174,18 @@ def _follower_problems(nodes: list[dict[str, Any]], leader: str, locked_out: lis
             continue
         if group["role"] == "leader" and _has_majority(nodes, name):
             found.append(
-                f"{name} leads a cluster of its own ({', '.join(group['voters'])}) beside that of {leader}: one of the "
-                "two was bootstrapped by mistake, and what is written there is missing here"
+                f"{name} leads a separate cluster ({', '.join(group['voters'])}) from that of {leader}: one of the "
+                "two was bootstrapped by mistake, and they don't share writes"
             )
         elif name not in members and group.get("membership") == "voter" and group["leader"] != leader:
             found.append(
-                f"{name} considers itself a voter, and {leader} doesn't: it was removed while it was away, or is from "
-                "before a recovery or of another cluster. Stop it, and empty its directory before it joins again"
+                f"{name} considers itself a voter, but {leader} doesn't: it was removed while it was down, predates a "
+                "recovery, or belongs to another cluster. Stop it, and empty its directory before it joins again"
             )
         elif name in members and name not in locked_out and group["leader"] != leader:
             found.append(
-                f"{name} doesn't follow {leader}: it is a {group['role']} in term {group['term']}; see in its log whom "
-                "it can't reach"
+                f"{name} doesn't follow {leader}: it is a {group['role']} in term {group['term']}; check its log for "
+                "unreachable peers"
             )
     return found
 
@@ -266,7 +270,11 @@ def _held_back(rows: list[dict[str, Any]]) -> str:
         f"{row['node']} supports up to {row['format_highest']}" for row in known if row["format_highest"] <= written
     ]
     behind += [f"{_named(row)} is unreachable" for row in rows if row not in known]
-    return f"format {written} is written until all members support {written + 1}: {', '.join(behind)}" if behind else ""
+    return (
+        f"the cluster uses format {written} until all members support {written + 1}: {', '.join(behind)}"
+        if behind
+        else ""
+    )
 
 
 def _collection_held_up(nodes: list[dict[str, Any]]) -> str:
@@ -293,4 +301,4 @@ def _unreachable_message(row: dict[str, Any]) -> str:
 
 
 def _named(row: dict[str, Any]) -> str:
-    return "a node without a known name" if row["node"] == "?" else row["node"]
+    return "a node with an unknown name" if row["node"] == "?" else row["node"]

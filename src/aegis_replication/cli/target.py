@@ -71,7 +71,9 @@ class Target:
         Raises InvalidArgument when there is none, one isn't an address, or the timeout is no time.
         """
         if not 0 < self.timeout < 1e6:
-            raise InvalidArgument(f"--timeout {self.timeout} is not a time in seconds: give more than 0, such as 5")
+            raise InvalidArgument(
+                f"--timeout {self.timeout} is not a time in seconds: give a number above 0, such as 5"
+            )
         addresses = list(parse_endpoints(self.endpoints))
         return with_other_demo_nodes(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses
 

@@ -85,7 +85,7 @@ def import_file(
     with ExitStack() as stack:
         source = stack.enter_context(open_input(file))
         if chosen is None:
-            raise InvalidArgument(f"{file}: is it jsonl or csv? Say so with --as")
+            raise InvalidArgument(f"{file}: unknown file format: use --as jsonl or --as csv")
         total = 0 if str(file) == "-" else os.fstat(source.fileno()).st_size
         shown = stack.enter_context(progress())
         lines = ReadAhead(
@@ -170,7 +170,7 @@ class _Import:
         """Name the first line that may not have been put, if a line before it was."""
         if self._count:
             line = next(iter(self._waiting), self._taken + 1)
-            say(f"aegis: {self._count:,} keys were put {when} go on with --from-line {line}")
+            say(f"aegis: {self._count:,} keys were imported {when} resume with --from-line {line}")
 
     async def _show(self) -> None:
         while True:

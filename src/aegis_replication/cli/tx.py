@@ -88,12 +88,15 @@ def _row(transaction: UnsettledTransaction) -> dict[str, Any]:
 
 def _not_found(id: str) -> int:
     """Say that no shard knows a transaction, and return the exit code."""
-    say(f"aegis: no shard holds anything of transaction {id}: it is resolved, or never existed")
+    say(f"aegis: no shard has a record of transaction {id}: it is resolved, or never existed")
     return exit_codes.NOT_FOUND
 
 
 def _name_silent_shards(found: UnsettledTransactions) -> int:
     """Name the shards that gave no answer, and return the exit code."""
     for shard, why in found.silent_shards.items():
-        say(f"aegis: shard {shard} doesn't answer, and what it has to decide stays locked until it does: {why}")
+        say(
+            f"aegis: shard {shard} doesn't respond, and the transactions that it decides keep their locks until it "
+            f"does: {why}"
+        )
     return exit_codes.UNAVAILABLE if found.silent_shards else exit_codes.OK

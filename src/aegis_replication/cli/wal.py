@@ -57,7 +57,7 @@ def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format
         The maximum number of records to print. Default: no limit.
     """
     if first < 0 or (limit is not None and limit < 1):
-        raise InvalidArgument("--first and --limit count records: give 0 or more, and 1 or more")
+        raise InvalidArgument("--first must be 0 or more, and --limit must be 1 or more")
     with Inspection(directory) as inspection:
         records = islice(inspection.records(), first, None if limit is None else first + limit)
         rows: Iterator[dict[str, Any]] = (msgspec.to_builtins(record) for record in records)
@@ -111,18 +111,18 @@ def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT
     """
     stamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     found = move_aside(directory, stamp, is_to_change=False)
-    say(f"aegis: {directory}: log, snapshots and identity of node {found.node} of cluster {found.cluster} move to")
-    say(f"  {found.kept_in}. The node forgets its votes and its data: it must be removed and added again.")
+    say(
+        f"aegis: {directory}: the log, snapshots and identity of node {found.node} of cluster {found.cluster} will "
+        "move to"
+    )
+    say(f"  {found.kept_in}. The node loses its votes and its data, so it must be removed and added again.")
     if found.is_sharded:
-        say("  Each of its shards needs a majority on the other nodes, or is lost: look at `aegis shard map` first.")
+        say("  A shard without a majority on the other nodes is lost: check `aegis shard map` first.")
     node = "NODE" if found.node == "?" else found.node  # its identity is what is damaged
     confirm(found.node, yes=yes)
     done = move_aside(directory, stamp, is_to_change=True)
     if format.output == "table":
-        say(
-            f"aegis: done. Ask a running node: aegis node remove {node}; start {node} with --join and an endpoint of "
-            "the cluster"
-        )
+        say(f"aegis: done. Run `aegis node remove {node}` against the cluster, then start {node} with --join")
     else:
-        with report(f"{directory} is set aside"):
+        with report(f"{directory} was quarantined"):
             print_record(msgspec.structs.asdict(done), format.output)

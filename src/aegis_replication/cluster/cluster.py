@@ -37,8 +37,8 @@ class Cluster(ClusterShards):
     def __init__(self, db: Client, config: ClusterConfig | None = None) -> None:
         if not isinstance(db, Client):
             raise InvalidArgument(
-                f"db = {db!r}: give an asynchronous client, as aegis_replication.connect(), open() and "
-                "LocalCluster.client() return it"
+                f"db = {db!r}: give an asynchronous client, as returned by aegis_replication.connect(), open() or "
+                "LocalCluster.client()"
             )
         self.client = db
         self.config = config or ClusterConfig()
@@ -63,7 +63,9 @@ class Cluster(ClusterShards):
         for node in nodes:
             if node.id == name:
                 return node
-        raise UnknownMember(f"{name} is no member: there are {', '.join(node.id for node in nodes) or 'none known'}")
+        raise UnknownMember(
+            f"{name} is not a member; the members are {', '.join(node.id for node in nodes) or 'none known'}"
+        )
 
     async def stats(self) -> ClusterStats:
         """Return summary statistics of the cluster."""
@@ -138,9 +140,9 @@ class Cluster(ClusterShards):
         silent = None if row.silent_ms is None else row.silent_ms / 1000.0
         lacks = _problems(report)
         if row.refused:
-            lacks.append(f"the leader gives it no connection: {row.refused}")
+            lacks.append(f"the leader refuses its connections: {row.refused}")
         if row.lag_entries and not row.is_level and row.role == "voter":
-            lacks.append(f"{row.lag_entries:,} entries of the log, which it gets by itself")
+            lacks.append(f"{row.lag_entries:,} log entries, which are replicated automatically")
         is_heard = silent is not None and silent < self.config.failure_timeout
         if report is None and not is_heard:
             status = NodeStatus.DOWN
@@ -169,7 +171,9 @@ class Cluster(ClusterShards):
         """Add `node`, which other nodes reach at `address`. With `voter` it becomes a voter once it has caught up."""
         count = sum(row.node != node for row in (await self.client.members(timeout=timeout)).members)
         if count >= self.config.max_nodes:
-            raise ChangeRefused(f"{node} would be member {count + 1} of at most max_nodes = {self.config.max_nodes}")
+            raise ChangeRefused(
+                f"adding {node} would make {count + 1} members, but max_nodes = {self.config.max_nodes}"
+            )
         members = await self.client.add_node(node, address, voter=voter, wait=wait, timeout=timeout)
         return await self._find(node, members)
 
@@ -221,7 +225,9 @@ class Cluster(ClusterShards):
 def _require(members: MemberList, node: NodeId) -> MemberRow:
     row = members.find(node)
     if row is None:
-        raise UnknownMember(f"{node} is no member: there are {', '.join(each.node for each in members.members)}")
+        raise UnknownMember(
+            f"{node} is not a member; the members are {', '.join(each.node for each in members.members)}"
+        )
     return row
 
 
@@ -250,7 +256,7 @@ def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
 def _problems(report: Mapping[str, Any] | None) -> list[str]:
     """Return a description of each problem in a node's status report."""
     if report is None:
-        return ["it does not answer: see whether it runs, and what its log says"]
+        return ["it does not respond: check that it is running, and see its log"]
     row = node_row({"address": "", **report})
     return [row[name] for name in ("founding", "repair", "disk_full") if row[name]]
 

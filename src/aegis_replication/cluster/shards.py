@@ -104,7 +104,9 @@ class ClusterShards:
         def has_arrived(overview: ShardOverview) -> bool:
             """Whether the move is complete."""
             if (state := state_of(overview, request.target)) not in HOLDING:
-                raise ChangeRefused(f"{target} is {state or 'removed'} and can't keep shard {shard}: name another node")
+                raise ChangeRefused(
+                    f"{target} is {state or 'removed'} and can't hold shard {shard}: choose another node"
+                )
             return not any(move.shard == shard and request.target in move.targets for move in overview.moving)
 
         return await self._submit(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
@@ -133,12 +135,14 @@ class ClusterShards:
                 return False
             if generation_of(overview, shard) == request.generation:
                 raise ChangeRefused(
-                    f"shard {shard} has no middle, since it is empty or holds one key or hash tag: name a key to "
-                    "split at. Nothing was changed"
+                    f"shard {shard} has no midpoint, because it is empty or holds a single key or hash tag: give a "
+                    "key to split at. Nothing was changed"
                 )
             starts = [row.start for row in overview.shards]
             if key is not None and split_token(overview.sharding.strategy, key) not in starts:
-                raise ChangeRefused(f"shard {shard} has split elsewhere meanwhile: look the key up, and ask again")
+                raise ChangeRefused(
+                    f"shard {shard} was split at another key in the meantime: look up the key's shard, and try again"
+                )
             return True
 
         return await self._submit(request, has_split if wait and not dry_run else None, on_progress, timeout)
@@ -270,5 +274,5 @@ def _is_at_rest(overview: ShardOverview) -> bool:
 
 def _unfinished(overview: ShardOverview, why: str) -> DeadlineExceeded:
     """Return the error of a call that has stopped waiting for moves."""
-    facts = "; ".join([f"moves under way: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
+    facts = "; ".join([f"moves in progress: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
     return DeadlineExceeded(f"{why}; {facts}. The moves continue: repeat the call, or see `aegis status`")

@@ -22,7 +22,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         for name in ("heartbeat_interval", "failure_timeout", "request_timeout"):
             seconds = real_number(getattr(self, name))
             if seconds is None or not seconds > 0:
-                raise InvalidArgument(f"{name} = {getattr(self, name)!r}: give seconds, more than 0")
+                raise InvalidArgument(f"{name} = {getattr(self, name)!r}: give a number of seconds above 0")
         if (whole_number(self.max_nodes) or 0) < 1:
             raise InvalidArgument(f"max_nodes = {self.max_nodes!r}: give a whole number, 1 or more")
 

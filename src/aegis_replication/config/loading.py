@@ -83,7 +83,9 @@ def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
     lines = []
     for line in text_lines(file, path, "TOML", ConfigError):
         if line.read_bytes > _FILE_BYTES_MAX:
-            raise ConfigError(f"{path}: over the limit of {_FILE_BYTES_MAX:,} bytes: name a configuration file")
+            raise ConfigError(
+                f"{path}: over the limit of {_FILE_BYTES_MAX:,} bytes: check that this is a configuration file"
+            )
         lines.append(line.text.rstrip("\r\n") + "\n")
     try:
         tables = tomllib.loads("".join(lines))
@@ -101,7 +103,7 @@ def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
         for written_name, value in table.items():
             key, written = f"{section}.{_plain(written_name)}", f"{written_section}.{written_name}"
             if (first := found.setdefault(ALIASES.get(key, key), written)) != written:
-                raise ConfigError(f"{path}: {first} and {written} are one setting: remove one of them")
+                raise ConfigError(f"{path}: {first} and {written} are the same setting: remove one of them")
             yield key, _Given(value, origin)
 
 
@@ -109,7 +111,10 @@ def _typographic(lines: list[str]) -> str:
     """Return a hint about the first typographic quote or space in `lines`; "" if there is none."""
     for number, line in enumerate(lines, 1):
         if found := _TYPOGRAPHIC.search(line):
-            return f"; line {number} has a {unicodedata.name(found[0])} ({found[0]!r}): type a plain one in its place"
+            return (
+                f"; line {number} has a {unicodedata.name(found[0])} ({found[0]!r}): replace it with the ASCII "
+                "character"
+            )
     return ""
 
 
@@ -154,7 +159,7 @@ def _unknown(name: str, known: Mapping[str, Any] | set[str]) -> str:
     near = get_close_matches(name, sorted(known), n=1, cutoff=0.5)
     if near:
         return f"unknown; did you mean {near[0]}?"
-    return f"unknown; known are {', '.join(sorted(known))}"
+    return f"unknown; expected one of {', '.join(sorted(known))}"
 
 
 def _place(origin: str) -> str:
@@ -249,17 +254,19 @@ def _check_names(config: NodeConfig) -> None:
     cluster = config.cluster
     where = _place(config.origin("cluster.peers"))
     if cluster.peers and not cluster.node_id:
-        raise ConfigError(f"{where}cluster.node_id is missing beside cluster.peers: say which of the nodes this is")
+        raise ConfigError(
+            f"{where}cluster.node_id is required with cluster.peers: set it to this node's id in that list"
+        )
     alike = {peer.id for peer in cluster.peers if peer.id.lower() == cluster.node_id.lower()}
     if alike and cluster.node_id not in alike:
         raise ConfigError(
-            f"{where}cluster.peers names {min(alike)!r}, cluster.node_id is {cluster.node_id!r}: these are two nodes; "
-            "if one is meant, write its id alike"
+            f"{where}cluster.peers has {min(alike)!r}, but cluster.node_id is {cluster.node_id!r}: if these are the "
+            "same node, spell both ids the same way"
         )
     seen: set[NodeId] = set()
     for peer in cluster.peers:
         if peer.id in seen:
-            raise ConfigError(f"{where}cluster.peers names {peer.id!r} twice: give every node an id of its own")
+            raise ConfigError(f"{where}cluster.peers lists {peer.id!r} twice: give every node a unique id")
         seen.add(_name(peer.id, "cluster.peers"))
         parse_address(peer.address, what=f"{where}cluster.peers: address of {peer.id}")
     where = _place(config.origin("cluster.join"))
@@ -267,11 +274,11 @@ def _check_names(config: NodeConfig) -> None:
         parse_address(address, what=f"{where}cluster.join")
     if cluster.join and cluster.peers:
         raise ConfigError(
-            f"{where}cluster.join beside cluster.peers: a node either begins a cluster with its peers or joins "
-            "one that is there; leave one of them out"
+            f"{where}cluster.join can't be combined with cluster.peers: a node either bootstraps a new cluster or "
+            "joins an existing one; remove one of them"
         )
     if cluster.join and not cluster.node_id:
-        raise ConfigError(f"{where}cluster.node_id is missing beside cluster.join: give the new node a name of its own")
+        raise ConfigError(f"{where}cluster.node_id is required with cluster.join: give the new node a unique name")
     if cluster.node_id:
         _name(cluster.node_id, "cluster.node_id")
     for key in ("node.listen", "node.peer_listen", "node.advertise", "node.peer_advertise", "node.http"):
@@ -292,14 +299,14 @@ def _check_reachable(config: NodeConfig) -> None:
         if address and is_wildcard(parse_address(address, what=key).host):
             where = _place(config.origin("cluster.peers" if key.startswith("cluster.peers") else key))
             raise ConfigError(
-                f"{where}{key} = {address!r}: stands for all addresses of whoever connects to it; give the one where "
+                f"{where}{key} = {address!r}: a wildcard address can't be connected to; give the address at which "
                 "other machines reach that node, such as '10.0.0.4:7480'"
             )
     if config.cluster.join or config.peers:
         with_ports = config.listening_at(clients=CLIENT_PORT, peers=PEER_PORT)  # the system may yet have to choose them
         if not with_ports.peer_advertise:
             raise _missing_advertise(
-                config, "peer_listen", config.peer_listen, "the others", "peer_advertise", PEER_PORT
+                config, "peer_listen", config.peer_listen, "other nodes", "peer_advertise", PEER_PORT
             )
         if not with_ports.advertise:
             raise _missing_advertise(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
@@ -309,8 +316,9 @@ def _missing_advertise(
     config: NodeConfig, listen: str, address: str, who: str, advertise: str, port: int
 ) -> ConfigError:
     return ConfigError(
-        f"{_place(config.origin(f'node.{listen}'))}node.{listen} = {address!r}: {who} can't connect to that: say where "
-        f"they can with --{advertise.replace('_', '-')} (node.{advertise}), such as '10.0.0.4:{port}'"
+        f"{_place(config.origin(f'node.{listen}'))}node.{listen} = {address!r}: {who} can't connect to a wildcard "
+        f"address: advertise a reachable one with --{advertise.replace('_', '-')} (node.{advertise}), such as "
+        f"'10.0.0.4:{port}'"
     )
 
 
@@ -327,19 +335,19 @@ def _check_values(config: NodeConfig) -> None:
     where = _place(config.origin("raft.election_timeout_min"))
     if raft.election_timeout_min <= raft.heartbeat_interval:
         raise ConfigError(
-            f"{where}raft.election_timeout_min = {raft.election_timeout_min}: must exceed heartbeat_interval "
-            f"({raft.heartbeat_interval} ms), by far; try {3 * raft.heartbeat_interval}"
+            f"{where}raft.election_timeout_min = {raft.election_timeout_min}: must be well above heartbeat_interval "
+            f"({raft.heartbeat_interval} ms); try {3 * raft.heartbeat_interval}"
         )
     if raft.election_timeout_max <= raft.election_timeout_min:
         raise ConfigError(
             f"{_place(config.origin('raft.election_timeout_max'))}raft.election_timeout_max = "
-            f"{raft.election_timeout_max}: must exceed election_timeout_min ({raft.election_timeout_min} ms), so that "
-            f"votes don't split; try {2 * raft.election_timeout_min}"
+            f"{raft.election_timeout_max}: must exceed election_timeout_min ({raft.election_timeout_min} ms), to "
+            f"avoid split votes; try {2 * raft.election_timeout_min}"
         )
     node = config.node
     if node.tls != "off" and not node.tls_cert and (node.tls != "auto" or node.tls_key or node.tls_ca):
         raise ConfigError(
-            "node.tls_cert is missing beside the other TLS settings: give --tls-cert, such as "
+            "node.tls_cert is required with the other TLS settings: give --tls-cert, such as "
             f"certs/{config.node_id}.crt from `aegis cert node {config.node_id}`"
         )
     check_kind(config.transport.kind, f"{_place(config.origin('transport.kind'))}transport.kind")
@@ -347,7 +355,7 @@ def _check_values(config: NodeConfig) -> None:
     if open_to_others and not config.node.insecure:
         key, address = open_to_others[0]
         raise ConfigError(
-            f"{_place(config.origin(key))}{key} = {address!r}: other machines can connect there, and TLS is not "
-            "required; require it (--tls-cert, see `aegis cert`), use 127.0.0.1, or say --insecure "
-            "(node.insecure = true) in a network you trust"
+            f"{_place(config.origin(key))}{key} = {address!r}: other machines could connect without TLS; require TLS "
+            "(--tls-cert, see `aegis cert`), use 127.0.0.1, or pass --insecure (node.insecure = true) on a trusted "
+            "network"
         )

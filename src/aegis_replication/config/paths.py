@@ -23,7 +23,12 @@ def resolve_paths(config: NodeConfig) -> NodeConfig:
 def path_warnings(config: NodeConfig) -> list[str]:
     """Return a warning if the node would create its data directory although there is one beside the file."""
     if found := _only_beside_file(config, "data"):
-        return [f"node.data means the new directory {os.path.abspath(config.node.data)}: to use {found}, name that"]
+        return [
+            (
+                f"node.data refers to the new directory {os.path.abspath(config.node.data)}: to use {found}, set "
+                "node.data to that path"
+            )
+        ]
     return []
 
 

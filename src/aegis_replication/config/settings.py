@@ -457,27 +457,32 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Return one-line warnings about this configuration, for the log and the status report."""
         lines = []
         if not self.shard_settings().given and "replication.replication_factor" in self.origins:
-            lines.append("no effect: replication.replication_factor counts only beside [sharding], for a new cluster")
+            lines.append("no effect: replication.replication_factor applies only to a new cluster with [sharding]")
         if self.node.rescue_token_file:
-            lines.append("node.rescue_token_file: its token may do everything; leave it out once an admin has a token")
+            lines.append(
+                "node.rescue_token_file: this token has full access; remove the setting once an admin has a token"
+            )
         if (tls := self.tls()) and tls.mode == "prefer":
-            lines.append("node.tls = prefer: plain connections are taken too; say require once nobody needs them")
+            lines.append(
+                "node.tls = prefer: plaintext connections are also accepted; set it to require once all nodes and "
+                "clients use TLS"
+            )
         elif tls and tls.client_cert == "optional":
-            lines.append("node.tls_client_cert = optional: until a user is defined, anybody can read and write all")
+            lines.append("node.tls_client_cert = optional: until a user is defined, anyone can read and write all data")
         open_to_others = [(key, address) for key, address in exposed(self) if key != "node.http"]
         if ("node.http", self.node.http) in exposed(self):
             lines.append(
-                f"insecure: node.http = {self.node.http}: anybody who can connect there can see how this node and its "
-                "cluster are doing, though no keys or values; the answers are not encrypted"
+                f"insecure: node.http = {self.node.http}: anyone who can connect can see the status of this node and "
+                "its cluster, but no keys or values; responses are not encrypted"
             )
         if open_to_others:
             listed = ", ".join(f"{key} = {address}" for key, address in open_to_others)
-            line = f"insecure: {listed}: anybody who can connect there can read and write everything; traffic is not "
+            line = f"insecure: {listed}: anyone who can connect can read and write all data; traffic is not "
             line += "encrypted"
             if not self.listening_at(clients=CLIENT_PORT, peers=PEER_PORT).advertise:
                 line += (
-                    ". Nothing says at which address clients elsewhere reach this node, so the other nodes can't tell "
-                    "them: before any joins, say it with --advertise (node.advertise)"
+                    ". No client address is advertised, so other nodes can't redirect clients to this node: set "
+                    "--advertise (node.advertise) before another node joins"
                 )
             lines.append(line)
         return lines

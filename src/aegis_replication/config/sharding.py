@@ -37,7 +37,10 @@ class ShardSettings(msgspec.Struct, frozen=True):
             raise ConfigError(f"strategy = {sharding.strategy!r}: give 'hash' or 'range'")
         split_bytes = sharding.split_bytes
         if type(split_bytes) is not int or (split_bytes and not SPLIT_BYTES_MIN <= split_bytes <= SPLIT_BYTES_MAX):
-            raise ConfigError(f"split_bytes = {split_bytes!r}: give bytes, 1 KiB to 1 TiB, or 0 for no splits by size")
+            raise ConfigError(
+                f"split_bytes = {split_bytes!r}: give a size in bytes from 1 KiB to 1 TiB, or 0 to disable automatic "
+                "splits"
+            )
         if type(sharding.auto_rebalance) is not bool:
             raise ConfigError(f"auto_rebalance = {sharding.auto_rebalance!r}: give True or False")
         for name, least, most in (
@@ -57,9 +60,9 @@ class ShardSettings(msgspec.Struct, frozen=True):
         self.check_values()
         if (factor := self.given.get("replication_factor", 1)) > founders:
             raise ConfigError(
-                f"replication_factor = {factor} needs as many nodes, and the cluster begins with {founders}: begin it "
-                f"with more nodes, set replication_factor = {founders}, or give only the number of shards, which get "
-                f"{Sharding().replication_factor} replicas as nodes join"
+                f"replication_factor = {factor} needs {factor} nodes, but the cluster is bootstrapped with "
+                f"{founders}: bootstrap it with more nodes, set replication_factor = {founders}, or set only the "
+                f"number of shards, which then get {Sharding().replication_factor} replicas as nodes join"
             )
 
     def differences(self, in_force: Sharding) -> list[str]:
@@ -72,15 +75,20 @@ class ShardSettings(msgspec.Struct, frozen=True):
                 advice = (
                     "change it with `aegis shard policy`, or correct this node's setting"
                     if name in _POLICY
-                    else "it was fixed when the cluster began; correct this node's setting (see `aegis shard policy`)"
+                    else (
+                        "it was fixed when the cluster was bootstrapped; correct this node's setting (see `aegis "
+                        "shard policy`)"
+                    )
                 )
-                warnings.append(f"{name} = {value} has no effect, the cluster has {getattr(in_force, name)}: {advice}")
+                warnings.append(
+                    f"{name} = {value} has no effect, because the cluster uses {getattr(in_force, name)}: {advice}"
+                )
         return warnings
 
     def range_warnings(self, sharding: Sharding | None) -> list[str]:
         """Return a warning if `sharding` is by range and several shards were asked for."""
         if sharding and sharding.strategy == "range" and self.given.get("shard_count", 1) != 1:
-            return ["shard_count has no effect: a cluster that is sharded by range begins with one shard"]
+            return ["shard_count has no effect: a cluster that is sharded by range starts with one shard"]
         return []
 
 
@@ -102,7 +110,7 @@ def shard_arguments(shards: int | Sharding | None, host: str, zone: str) -> Shar
     elif (count := whole_number(shards)) is not None:
         given = {"shard_count": count}
     elif shards is not None:
-        raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or leave it out")
+        raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or omit it")
     settings = ShardSettings(given, site_of(host, zone))
     settings.check_values()
     return settings

@@ -255,7 +255,7 @@ class BoundedCounter(Replica):
         plus, minus, transfers = plain
         sent = tuple((actor_id(target), count(amount, least=1)) for target, amount in transfers)
         if sent != tuple(sorted(dict(sent).items())):
-            raise InvalidArgument(f"transfers {sent!r}: one per target, sorted, expected")
+            raise InvalidArgument(f"transfers {sent!r}: expected a sorted list with one transfer per target")
         return count(plus), count(minus), sent
 
     def _require_rights(self, wanted: int) -> None:

@@ -155,4 +155,4 @@ def require_same(kind: type[Kind], settings: Any, other_kind: type[Kind], other_
     if kind.NAME != other_kind.NAME:
         raise MergeMismatch(f"a {other_kind.NAME} can't be merged into a {kind.NAME}")
     if settings != other_settings:
-        raise MergeMismatch(f"a {kind.NAME} made with {other_settings!r} can't be merged into one with {settings!r}")
+        raise MergeMismatch(f"a {kind.NAME} created with {other_settings!r} can't be merged into one with {settings!r}")

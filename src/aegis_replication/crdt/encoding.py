@@ -88,10 +88,10 @@ def read_body(kind: type[Kind], body: Any) -> Parts:
     """Validate the body of an envelope and return its components."""
     settings, actors, context, store, stable, *rest = body
     if type(actors) is not list or actors != sorted(set(actors)):
-        raise InvalidArgument(f"actors {actors!r}: a sorted list of names expected")
+        raise InvalidArgument(f"actors {actors!r}: expected a sorted list of names")
     for actor in actors:
         if type(actor) is not str or (actor != ANCHOR[0] and not actor_id(actor)):
-            raise InvalidArgument(f"actor {actor!r}: text expected")
+            raise InvalidArgument(f"actor {actor!r}: expected text")
     seen = _read_context(context, actors)
     settings, cut = kind.read_settings(settings), _read_context(stable, actors)
     retired = _read_retired(rest, cut)
@@ -114,7 +114,7 @@ def _read_context(body: Any, actors: list[str]) -> CausalContext:
     context = VersionVector()
     for line in body:
         if len(line) < 3 or not len(line) % 2:
-            raise InvalidArgument(f"runs {line!r}: an actor, then pairs of first and last expected")
+            raise InvalidArgument(f"runs {line!r}: expected an actor, followed by pairs of first and last")
         actor = actors[count(line[0])]
         for at in range(1, len(line), 2):
             context.add_run(actor, line[at], line[at + 1])

@@ -54,4 +54,4 @@ def read_bool(plain: Any) -> bool:
     """Validate a decoded Boolean payload."""
     if type(plain) is bool:
         return plain
-    raise InvalidArgument(f"payload {plain!r}: true or false expected")
+    raise InvalidArgument(f"payload {plain!r}: expected true or false")

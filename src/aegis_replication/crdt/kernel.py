@@ -107,7 +107,7 @@ KINDS: Final[dict[str, type[Kind]]] = {}
 def kind_named(name: Any) -> type[Kind]:
     """Return the type with this name. Raises InvalidArgument if there is none."""
     if type(name) is not str or name not in KINDS:
-        raise InvalidArgument(f"there is no replicated type {name!r}: known are {', '.join(sorted(KINDS))}")
+        raise InvalidArgument(f"there is no replicated type {name!r}: the types are {', '.join(sorted(KINDS))}")
     return KINDS[name]
 
 

@@ -131,7 +131,7 @@ class LWWMap(TimestampedReplica):
         """Validate a decoded payload and return its stored form."""
         timestamp, logical, *value = plain
         if len(value) > 1:
-            raise InvalidArgument(f"write {plain!r}: timestamp, logical tick and at most one value expected")
+            raise InvalidArgument(f"write {plain!r}: expected a timestamp, a logical tick and at most one value")
         return count(timestamp, "timestamp"), count(logical, "logical"), *map(freeze, value)
 
     @classmethod

@@ -98,5 +98,5 @@ def read_retired(plain: Any) -> tuple[Retired, ...]:
 
 def _checked(retired: Retired, number: int) -> int:
     if number > retired.dot_count:
-        raise ActorReused(retired.actor, number, f"it was retired after its dot {retired.dot_count}, and has written")
+        raise ActorReused(retired.actor, number, f"it has written since it was retired at its dot {retired.dot_count}")
     return number

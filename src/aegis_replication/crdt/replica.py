@@ -243,7 +243,7 @@ class Replica(Kind):
             raise InvalidArgument("this object is nested in a map: collect the whole map")
         renamed_by_all, cut = level(cut), self._renamed_context(cut)
         if not self._context.covers(cut):
-            raise ContextNotSeen(f"the cut names dots that this replica has not seen: {cut.minus(self._context)!r}")
+            raise ContextNotSeen(f"the cut contains dots that this replica has not seen: {cut.minus(self._context)!r}")
         if not cut.covers(self._stable):
             raise InvalidArgument(f"the stable cut must include the previous one; missing: {self._stable.minus(cut)!r}")
         leaving = retirements(retired, cut, self._context, self._actor)
@@ -329,8 +329,8 @@ class Replica(Kind):
         context = self._renamed_context(context)
         if not self._context.covers(context):
             raise ContextNotSeen(
-                f"the read context names dots that this replica has not seen: {context.minus(self._context)!r}; "
-                "merge first, or ask where it was read"
+                f"the read context contains dots that this replica has not seen: {context.minus(self._context)!r}; "
+                "merge first, or update the replica that was read"
             )
         root = self._root()
         if not context.covers(root._stable) or not context.covers(root._renamed_context(root._oldest_read)):
@@ -403,7 +403,7 @@ class Replica(Kind):
     def _check_actor(self, their_context: CausalContext) -> None:
         actor = self._actor
         if actor is not None and their_context.highest(actor) > (own := self._context.highest(actor)):
-            raise ActorReused(actor, own + 1, "another replica has written under this one's name")
+            raise ActorReused(actor, own + 1, "another replica has written with this replica's actor id")
 
     def _finder(self, their_context: CausalContext) -> Callable[[Dot], Any] | None:
         """Return a lookup from dot to key if their context is small enough to benefit from it, else None."""

@@ -53,8 +53,8 @@ def require_one_history(one: Iterable[Retired], other: Iterable[Retired]) -> Non
     for each in other:
         if at_base.get(each.base, each) != each:
             raise MergeMismatch(
-                f"here {at_base[each.base].actor!r} was retired where the other side retired {each.actor!r}: give "
-                "every replica the same actors with the same cut"
+                f"this replica retired {at_base[each.base].actor!r} where the other retired {each.actor!r}: retire "
+                "the same actors at the same cut on every replica"
             )
 
 
@@ -77,7 +77,7 @@ def retirements(
         ):
             raise InvalidArgument(
                 f"actor {actor!r} can't be retired at this cut, which has {cut.runs(actor)} of its dots, while this "
-                f"replica has seen {context.runs(actor)}: take a cut that has them all"
+                f"replica has seen {context.runs(actor)}: use a cut that includes all of them"
             )
         if dot_count := cut.highest(actor):
             result.append(Retired(actor, base, dot_count))

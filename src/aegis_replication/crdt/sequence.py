@@ -125,7 +125,7 @@ class Sequence(Replica):
         actor, number, side, content, *first = plain
         parent = (actor_id(actor), count(number, least=1)) if actor else ROOT
         if type(side) is not int or side not in (0, 1) or (parent == ROOT and (number != 0 or side != 1)):
-            raise InvalidArgument(f"place {plain[:3]!r}: actor, number and side expected")
+            raise InvalidArgument(f"position {plain[:3]!r}: expected an actor, a number and a side")
         if first:
             first_actor, first_number = first
             return Run(parent, side, cls._read_content(content), (actor_id(first_actor), count(first_number, least=1)))
@@ -185,7 +185,7 @@ class Sequence(Replica):
     def _checked_index(self, index: int, last: int) -> int:
         number = whole_number(index)
         if number is None or not 0 <= number <= last:
-            raise InvalidArgument(f"index {index!r}: a whole number from 0 to {max(last, 0)} expected")
+            raise InvalidArgument(f"index {index!r}: expected a whole number from 0 to {max(last, 0)}")
         return number
 
     @staticmethod
@@ -231,7 +231,7 @@ class List(Sequence):
     @staticmethod
     def _read_content(plain: Any) -> Content:
         if type(plain) is not list or not plain:
-            raise InvalidArgument(f"content {plain!r}: a list of values expected")
+            raise InvalidArgument(f"content {plain!r}: expected a list of values")
         return tuple(map(freeze, plain))
 
 
@@ -262,7 +262,7 @@ class Text(Sequence):
     @staticmethod
     def _read_content(plain: Any) -> Content:
         if type(plain) is not str or not plain:
-            raise InvalidArgument(f"content {plain!r}: text expected")
+            raise InvalidArgument(f"content {plain!r}: expected text")
         return freeze(plain)
 
 

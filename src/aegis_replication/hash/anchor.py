@@ -123,7 +123,7 @@ class AnchorHash(PlacementBase[Anchor]):
     def _history_added(self, nodes: dict[str, Node], history: AnchorHistory, added: Sequence[Node]) -> AnchorHistory:
         if len(nodes) > self._capacity:
             raise InvalidCount(
-                f"capacity {self._capacity} can't hold {len(nodes)} nodes: make an AnchorHash with a larger capacity"
+                f"capacity {self._capacity} can't hold {len(nodes)} nodes: create an AnchorHash with a larger capacity"
             )
         buckets, first_fresh, given_up = dict(history.buckets), history.first_fresh, list(history.given_up)
         for node in added:

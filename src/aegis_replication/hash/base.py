@@ -166,7 +166,7 @@ class PlacementBase(Generic[View]):
         for node in added:
             if node.id in after:
                 raise DuplicateNode(
-                    f"node {node.id!r} is in this placement already: use set_weight, or remove it first"
+                    f"node {node.id!r} is already in this placement: use set_weight, or remove it first"
                 )
             after[node.id] = node
         if added:
@@ -366,7 +366,7 @@ class PlacementBase(Generic[View]):
         snapshot = snapshot or self._snapshot
         if (view := snapshot.view) is None:
             if not snapshot.nodes:
-                raise EmptyPlacement(f"this {type(self).__name__} has no node: add one with add_node(id)")
+                raise EmptyPlacement(f"this {type(self).__name__} has no nodes: add one with add_node(id)")
             view = snapshot.view = self._build(snapshot)
             snapshot.basis = None
         return view

@@ -47,8 +47,8 @@ class Envelope(Generic[Body]):
         # Check the version first: a later format may use another checksum.
         if (version := encoded[len(self.magic)]) != self.version:
             raise IncompatibleVersion(
-                f"these bytes are a {self.noun} of format version {version}, this program reads version "
-                f"{self.version}: upgrade it"
+                f"these bytes are a {self.noun} of format version {version}, but this release reads version "
+                f"{self.version}: upgrade aegis-replication"
             )
         sealed, check = encoded[:-_CHECK_BYTES], encoded[-_CHECK_BYTES:]
         if xxhash.xxh3_64_digest(sealed) != check:

@@ -45,7 +45,9 @@ def _checked(function: HashFunction) -> HashFunction:
     """Validate a hash function on the empty input and return it."""
     given = whole_number(function.digest(b""))
     if given is None or not 0 <= given < POSITION_COUNT:
-        raise UnknownHashFunction(f"hash function {function.name!r} gives {given!r}: it must give an int in [0, 2**64)")
+        raise UnknownHashFunction(
+            f"hash function {function.name!r} returned {given!r}: it must return an int in [0, 2**64)"
+        )
     if function.digest_bytes is not None and function.digest_bytes(b"") != given.to_bytes(8, "big"):
         raise UnknownHashFunction(f"hash function {function.name!r}: digest_bytes differs from digest, big-endian")
     return function

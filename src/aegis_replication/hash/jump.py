@@ -106,7 +106,7 @@ class JumpHash(PlacementBase[list[str]]):
         if removed.id != newest:
             raise NotSupported(
                 f"jump hash can only remove its newest node, {newest!r}, not {removed.id!r}: use AnchorHash, which "
-                "removes any at about the same cost"
+                "can remove any node and has a similar cost"
             )
         return None
 

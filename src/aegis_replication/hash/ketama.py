@@ -48,7 +48,7 @@ class KetamaRing(PointRing):
     @classmethod
     def _function_named(cls, name: str, known: Iterable[HashFunction]) -> HashFunction:
         if name != KETAMA_MD5.name:
-            raise CorruptPlacement(f"a ketama ring hashes with {KETAMA_MD5.name}, these bytes say {name!r}")
+            raise CorruptPlacement(f"a ketama ring hashes with {KETAMA_MD5.name}, but these bytes specify {name!r}")
         return KETAMA_MD5
 
     @classmethod

@@ -83,7 +83,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
             enough = _prime_from(2 * SLOTS_PER_NODE * len(nodes))
             raise InvalidCount(
                 f"a table of {self._table_size:,} slots serves {self._table_size // SLOTS_PER_NODE:,} nodes evenly, "
-                f"not {len(nodes):,}: make a MaglevHash(table_size={enough})"
+                f"not {len(nodes):,}: use MaglevHash(table_size={enough})"
             )
         # A heavier node leaves less of the table to all others.
         weights = [node.weight for node in nodes.values()]

@@ -33,7 +33,10 @@ class Unmet(msgspec.Struct, frozen=True, gc=False):
     found: int
 
     def __str__(self) -> str:
-        return f"wanted {self.wanted} distinct values of {self.label!r}, found {self.found}: add nodes, or ask for less"
+        return (
+            f"wanted {self.wanted} distinct values of {self.label!r}, found {self.found}: add nodes, or request fewer "
+            "replicas"
+        )
 
 
 class Replicas(list[str]):

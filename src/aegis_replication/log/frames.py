@@ -28,7 +28,8 @@ def check_format(format: int, whose: str) -> None:
     """Raise IncompatibleVersion if this program doesn't know `format`, in which `whose` entries are written."""
     if format > FORMAT_HIGHEST:
         raise IncompatibleVersion(
-            f"{whose} writes format {format}, this program knows {FORMAT_LOWEST} to {FORMAT_HIGHEST}: use a later one"
+            f"{whose} writes format {format}, but this release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}: upgrade "
+            "aegis-replication"
         )
 
 
@@ -129,25 +130,25 @@ def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
     Raises ProtocolError for a frame that is cut, damaged or of another group, IncompatibleVersion for a newer format.
     """
     if len(frame) < FRAME_HEADER_BYTES:
-        raise ProtocolError(f"a frame of {len(frame)} bytes: a header alone has {FRAME_HEADER_BYTES}")
+        raise ProtocolError(f"a frame of {len(frame)} bytes is shorter than its header of {FRAME_HEADER_BYTES} bytes")
     version, kind, flags, of_group, term, index, stamp, count, payload_bytes = _FIELDS.unpack_from(frame)
     if not FORMAT_LOWEST <= version <= FORMAT_HIGHEST:
         raise IncompatibleVersion(
-            f"a frame of format {version}: this program knows {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
+            f"a frame of format {version}: this release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
         )
     if payload_bytes != len(frame) - FRAME_HEADER_BYTES:
         raise ProtocolError(
-            f"frame {term}:{index} says {payload_bytes} bytes of payload, has {len(frame) - FRAME_HEADER_BYTES}"
+            f"frame {term}:{index} declares {payload_bytes} bytes of payload, but has {len(frame) - FRAME_HEADER_BYTES}"
         )
     (expected,) = _CHECKSUM.unpack_from(frame, _FIELDS.size)
     view = memoryview(frame)
     found = crc32(view[FRAME_HEADER_BYTES:], crc32(view[: _FIELDS.size]))
     if found != expected:
-        raise ProtocolError(f"frame {term}:{index} has checksum {found:08x}, says {expected:08x}")
+        raise ProtocolError(f"frame {term}:{index} has checksum {found:08x}, expected {expected:08x}")
     if group is not None and of_group != group:
-        raise ProtocolError(f"frame {term}:{index} belongs to group {of_group}, came for group {group}")
+        raise ProtocolError(f"frame {term}:{index} belongs to group {of_group}, but was received for group {group}")
     if kind > Kind.CONTROL or flags or not term or not index:
-        raise ProtocolError(f"frame {term}:{index} of kind {kind} with flags {flags}: no leader makes such a frame")
+        raise ProtocolError(f"frame {term}:{index} has an invalid combination of kind {kind} and flags {flags}")
     return Entry(term, index, kind, count, stamp, frame)
 
 

@@ -106,7 +106,7 @@ def even_ranges(count: int) -> tuple[PartitionRange, ...]:
 def checked_ranges(ranges: Sequence[PartitionRange]) -> tuple[PartitionRange, ...]:
     """Return the ranges as a tuple. Raises InvalidBoundary unless they cover every token exactly once, in order."""
     if not ranges:
-        raise InvalidBoundary("no ranges: at least one must hold all tokens")
+        raise InvalidBoundary("no ranges were given: at least one is needed to cover all tokens")
     if ranges[0].start != b"":
         raise InvalidBoundary(f"the first range {ranges[0]} must start at the lowest token, to cover all tokens")
     for index, (left, right) in enumerate(pairwise(ranges)):

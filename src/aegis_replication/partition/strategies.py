@@ -68,7 +68,9 @@ class RangeStrategy(Strategy):
         keys = [as_bound(bound, 1 if isinstance(column, str) else len(column)) for bound in several("bounds", bounds)]
         for index, (left, right) in enumerate(pairwise(keys)):
             if type(left.value) is not type(right.value):
-                raise InvalidBoundary(f"bounds {index} {left.value!r} and {index + 1} {right.value!r} differ in kind")
+                raise InvalidBoundary(
+                    f"bounds {index} {left.value!r} and {index + 1} {right.value!r} have different types"
+                )
             if not left < right:
                 raise InvalidBoundary(f"bound {index} {left.value!r} is not below bound {index + 1} {right.value!r}")
         tokens = [key.encoded for key in keys]

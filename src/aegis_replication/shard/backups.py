@@ -95,7 +95,7 @@ def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, .
     missing = sorted({shard for each in answers.values() for shard in each.shards} - leaders.keys())
     names = [f"shard {shard}" for shard in missing] + ([] if CATALOG_GROUP in leaders else ["the catalog"])
     if names:
-        raise Unavailable(f"no leader of {', '.join(names)} answers")
+        raise Unavailable(f"no leader of {', '.join(names)} responds")
     return {at: tuple(group for group in sorted(leaders) if leaders[group] == at) for at in sorted({*leaders.values()})}
 
 

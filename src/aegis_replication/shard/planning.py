@@ -63,7 +63,7 @@ def place(
     """
     names = sorted(several("nodes", nodes))
     if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise InvalidArgument(f"nodes names {twice[0]!r} twice: a node holds one replica of a shard")
+        raise InvalidArgument(f"nodes lists {twice[0]!r} twice: a node can hold only one replica of a shard")
     _check_factor(factor, len(names))
     ranges = even_ranges(1 if strategy == "range" else shard_count)
     shards = [
@@ -124,8 +124,8 @@ def _check_factor(factor: int, count: int) -> None:
         raise InvalidArgument(f"factor = {factor}: each shard needs at least one replica")
     if count < factor:
         raise InvalidArgument(
-            f"{factor} replicas of each shard need {factor} nodes, there are {count}: add nodes, or choose a lower "
-            "replication_factor"
+            f"{factor} replicas of each shard need {factor} nodes, but there are {count}: add nodes, or choose a "
+            "lower replication_factor"
         )
 
 

@@ -46,11 +46,12 @@ def _opened(envelope: Any) -> tuple[str, Any]:
         version = envelope[0]
         if version > FORMAT_VERSION:
             raise IncompatibleVersion(
-                f"written in format version {version}, this program reads up to {FORMAT_VERSION}: update this program"
+                f"written in format version {version}, but this release reads versions up to {FORMAT_VERSION}: "
+                "upgrade aegis-replication"
             )
         if version == 1 and len(envelope) == 3 and type(envelope[1]) is str:
             return envelope[1], envelope[2]
-    raise UndecodableBytes("not the bytes of a clock or a replicated type: [version, kind, body] expected")
+    raise UndecodableBytes("not the bytes of a clock or a replicated type: expected [version, kind, body]")
 
 
 def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
@@ -85,7 +86,7 @@ def actor_id(value: object) -> str:
     number = whole_number(value)
     if number is not None and number >= 0:
         return str(number)
-    raise InvalidArgument(f"actor id {value!r}: give a text of 1 to 200 characters, such as 'n1', or a whole number")
+    raise InvalidArgument(f"actor id {value!r}: give a string of 1 to 200 characters, such as 'n1', or a whole number")
 
 
 def count(value: object, what: str = "count", least: int = 0) -> int:

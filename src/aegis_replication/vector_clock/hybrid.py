@@ -67,7 +67,7 @@ class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
         """Create a timestamp from the result of `body`."""
         physical_ms, logical, node = body
         if type(node) is not str:
-            raise InvalidArgument(f"node {node!r}: text expected")
+            raise InvalidArgument(f"node {node!r}: expected text")
         return cls(physical_ms, logical, node)
 
 

@@ -112,7 +112,7 @@ def _checked_identity(identity: Any, depth: int) -> Identity:
         return number
     if isinstance(identity, list | tuple) and len(identity) == 2 and depth:
         return _normal_identity(_checked_identity(identity[0], depth - 1), _checked_identity(identity[1], depth - 1))
-    raise InvalidArgument(f"identity {identity!r}: 0, 1 or a pair of identities expected, at most {DEPTH_MAX} deep")
+    raise InvalidArgument(f"identity {identity!r}: expected 0, 1 or a pair of identities, at most {DEPTH_MAX} deep")
 
 
 def _normal_identity(left: Identity, right: Identity) -> Identity:
@@ -158,7 +158,7 @@ def _checked_events(events: Any, depth: int) -> Events:
         base = whole_number(events[0])
         if base is not None and base >= 0:
             return _normal(base, _checked_events(events[1], depth - 1), _checked_events(events[2], depth - 1))
-    raise InvalidArgument(f"events {events!r}: n or (n, left, right) expected, at most {DEPTH_MAX} deep")
+    raise InvalidArgument(f"events {events!r}: expected n or (n, left, right), at most {DEPTH_MAX} deep")
 
 
 def _base(events: Events) -> int:

@@ -62,7 +62,7 @@ def _key(key: Any, carrier: Carrier, path: str) -> Any:
     key = plain_scalar(key)
     if type(key) is not str and type(key) in _SCALARS and not carrier.has_scalar_keys:
         raise UnencodableValue(
-            path, carrier.name, f"the key {key!r} would come back as text: use text keys, or to_bytes()"
+            path, carrier.name, f"the key {key!r} would be decoded as text: use text keys, or to_bytes()"
         )
     if reason := _unencodable_reason(key, carrier):
         raise UnencodableValue(path, carrier.name, f"the key {key!r}: {reason}")
@@ -87,7 +87,7 @@ def _unencodable_reason(value: Any, carrier: Carrier) -> str | None:
     if kind in _SCALARS:
         return None
     if kind is tuple:
-        return "a tuple would come back as a list: use a list"
+        return "a tuple would be decoded as a list: use a list"
     if kind in (list, dict):
         return f"lists and dicts can be nested at most {DEPTH_MAX} deep and can't be keys"
-    return f"a {kind.__name__} would not come back: use None, bools, numbers, text, bytes, lists and dicts"
+    return f"a {kind.__name__} can't round-trip: use None, bools, numbers, text, bytes, lists and dicts"

@@ -232,7 +232,7 @@ class VersionVector:
         result = cls()
         for actor, flat in body:
             if type(flat) is not list or not flat or len(flat) % 2:
-                raise InvalidArgument(f"runs of actor {actor!r}: pairs of first and last expected, found {flat!r}")
+                raise InvalidArgument(f"runs of actor {actor!r}: expected pairs of first and last, found {flat!r}")
             for first, last in zip(flat[::2], flat[1::2]):
                 result.add_run(actor, first, last)
         return result

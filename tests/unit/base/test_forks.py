@@ -100,8 +100,8 @@ async def test_a_child_that_uses_its_parents_database_is_told_so(tmp_path: Path)
             return str(raised.value)
 
         with child(use) as said:
-            assert f"forked from process {os.getpid()}" in said
-            assert "open or connect again here" in said
+            assert f"opened in process {os.getpid()}, and this process was forked from it" in said
+            assert "open or connect again after the fork" in said
 
 
 async def test_a_child_that_uses_its_parents_raft_node_is_told_so() -> None:
@@ -115,7 +115,7 @@ async def test_a_child_that_uses_its_parents_raft_node_is_told_so() -> None:
             return str(raised.value)
 
         with child(use) as said:
-            assert f"forked from process {os.getpid()}" in said
+            assert f"opened in process {os.getpid()}, and this process was forked from it" in said
 
 
 def test_a_child_may_open_a_database_of_its_own(tmp_path: Path) -> None:

@@ -84,7 +84,7 @@ def test_recover_takes_one_directory_and_asks(aegis, backup, tmp_path):
 
     assert (nothing.code, two.code) == (exit_codes.USAGE, exit_codes.USAGE)
     assert alone.code == exit_codes.CONFLICT
-    assert "only voter already" in alone.err
+    assert "already the only voter" in alone.err
 
 
 def test_restore_reads_a_backup_through_a_link(aegis, backup, tmp_path):

@@ -117,7 +117,7 @@ def test_only_required_tls_leaves_loopback_without_insecure():
     for mode in ("prefer", "off"):
         with pytest.raises(ConfigError, match="--insecure"):
             load_config(flags={**flags, "node.tls": mode}, environment={})
-    with pytest.raises(ConfigError, match="tls_cert is missing"):
+    with pytest.raises(ConfigError, match="tls_cert is required"):
         load_config(flags={"node.tls": "require"}, environment={})
 
 

@@ -53,7 +53,7 @@ def test_a_shard_count_with_range_gets_a_warning(aegis, file):
 
     [warning] = shards.differences(shards.sharding)
 
-    assert "begins with one shard" in warning
+    assert "starts with one shard" in warning
     assert warning in aegis("config", "check", str(file)).err
 
 

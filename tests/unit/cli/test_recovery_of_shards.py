@@ -68,7 +68,7 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
     ran = recover(aegis, "n1", "n2", "n3")
 
     assert [row["group"] for row in ran.json["groups"] if row["state"] != "complete"] == [4, 5]
-    assert "even if it was acknowledged: 4, 5." in ran.err
+    assert "even acknowledged ones: 4, 5." in ran.err
     assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
 
 
@@ -167,9 +167,9 @@ def test_a_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path
     before = files_in(tmp_path)
 
     assert "every group has a majority among n1, n2" in recover(aegis, "n1", "n2").err
-    assert "both of node n1" in recover(aegis, "n1", "n1").err
-    assert "from before a recovery" in recover(aegis, "n1", "n3").err
-    assert "a survivor holds that shard" in recover(aegis, "n1", "--abandon", "2").err
+    assert "both belong to node n1" in recover(aegis, "n1", "n1").err
+    assert "predates a recovery" in recover(aegis, "n1", "n3").err
+    assert "that shard has a surviving replica" in recover(aegis, "n1", "--abandon", "2").err
     assert "numbers of shards" in recover(aegis, "n1", "--abandon", "two").err
     assert "add --yes" in aegis("cluster", "recover", "n1", "--unsafe").err
     assert files_in(tmp_path) == before

@@ -31,7 +31,7 @@ def test_the_map_shows_a_move_and_a_missing_copy(capsys):
     printed = " ".join(capsys.readouterr().out.split())
     assert "2 L- o ! + . 10 2.0 kB" in printed
     assert "2 replica n1 n4 2.0 kB n1 is leaving 25 %" in printed
-    assert "1 move under way, 0 planned, about 3 min left" in printed
+    assert "1 move in progress, 0 planned, about 3 min left" in printed
 
 
 def test_the_map_of_many_nodes_lists_the_holders(capsys):
@@ -56,8 +56,8 @@ def test_a_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
 
     assert not list(shard_problems([status("n1", "n1")], unled))
     assert not list(shard_problems([status("n1", None)], WELL))
-    assert "no node leads shard 2" in next(shard_problems([status("n1", None)], unled))
-    assert "no node leads shard 2" in next(shard_problems([status("n1", None)], None))
+    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], unled))
+    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], None))
 
 
 def test_a_replica_that_is_cut_off_is_named_and_lags():

@@ -40,7 +40,7 @@ def test_good_runs_end_with_the_verdict_and_the_faults_that_struck(
     ran = aegis("simulate", "--seeds", "20")
 
     assert ran.code == exit_codes.OK
-    assert ran.err.endswith("passed: no promise was broken in 20 runs\n")
+    assert ran.err.endswith("passed: no invariant was violated in 20 runs\n")
     assert "crash 2" in ran.out
     assert "disk_full" not in ran.out
 
@@ -54,5 +54,5 @@ def test_broken_promises_are_told_with_the_command_that_shows_them_again(
 
     assert ran.code == exit_codes.ERROR
     assert "leaders are unique: n1 and n2 lead in term 2" in ran.err
-    assert "1 of 1 runs failed; once more: aegis simulate --seed 3" in ran.err
+    assert "1 of 1 runs failed; to reproduce: aegis simulate --seed 3" in ran.err
     assert "passed" not in ran.err

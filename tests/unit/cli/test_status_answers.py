@@ -100,7 +100,7 @@ def test_a_leader_without_a_majority_is_none(aegis, nodes):
 
     assert ran.code == 7
     assert ran.json["leader"] is None
-    assert ran.json["troubles"] == ["no node leads with a majority"]
+    assert ran.json["troubles"] == ["there is no leader with a majority"]
 
 
 def test_the_newer_of_two_leaders_counts(aegis, nodes):
@@ -138,7 +138,7 @@ def test_a_voter_whose_directory_says_otherwise_is_named(aegis, nodes):
     ran = shown(aegis, "h:1")
 
     assert ran.code == 7
-    assert ran.json["troubles"] == ["n3 is a voter, and its own directory doesn't say so: see aegis node list"]
+    assert ran.json["troubles"] == ["n3 is a voter, but its data directory doesn't record that: see aegis node list"]
     assert ran.json["nodes"][2]["role"] == "removed"
 
 
@@ -154,9 +154,9 @@ def test_the_format_and_who_holds_back_the_next_are_shown(aegis, nodes):
     equal = aegis("status", "--endpoints", "h:1,h:2,h:3")
 
     assert [(row["format"], row["format_highest"]) for row in rows] == [(1, 2), (1, 1), (1, 2)]
-    assert "format 1 is written until all members support 2: n2 supports up to 1\n" in table.err
-    assert "format 1 is written until all members support 2: n2 is unreachable\n" in without.err
-    assert "is written until" not in equal.err
+    assert "the cluster uses format 1 until all members support 2: n2 supports up to 1\n" in table.err
+    assert "the cluster uses format 1 until all members support 2: n2 is unreachable\n" in without.err
+    assert "the cluster uses format" not in equal.err
 
 
 def test_a_node_that_never_said_its_name_is_called_by_its_address(aegis, nodes):
@@ -164,7 +164,7 @@ def test_a_node_that_never_said_its_name_is_called_by_its_address(aegis, nodes):
 
     ran = aegis("status", "--endpoints", "h:1,h:2,h:3")
 
-    assert "a node without a known name: no node answers at h:3" in ran.err
+    assert "a node with an unknown name: no node answers at h:3" in ran.err
     assert "?" not in ran.err
 
 
@@ -179,7 +179,7 @@ def test_a_second_cluster_of_the_same_name_is_a_trouble(aegis, nodes):
     assert ran.code == 7
     assert ran.json["leader"] == "n1"
     assert [trouble.partition(":")[0] for trouble in ran.json["troubles"]] == [
-        "n3 leads a cluster of its own (n3) beside that of n1"
+        "n3 leads a separate cluster (n3) from that of n1"
     ]
 
 
@@ -202,7 +202,7 @@ def test_a_node_from_before_a_recovery_that_came_back_is_a_trouble(aegis, nodes)
     ran = shown(aegis, "h:1", "h:2")
 
     assert ran.code == 7
-    assert any(each.startswith("n2 considers itself a voter, and n1 doesn't") for each in ran.json["troubles"])
+    assert any(each.startswith("n2 considers itself a voter, but n1 doesn't") for each in ran.json["troubles"])
 
 
 def test_a_node_that_is_refused_says_why_when_nobody_else_answers(aegis, nodes):

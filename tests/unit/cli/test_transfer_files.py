@@ -91,7 +91,7 @@ def test_reading_goes_on_from_a_line():
         ("jsonl", b'{"key":"\xff","value":"1"}', "data:1: not JSON"),
         ("csv", b"", "data: empty"),
         ("csv", b"name,value\na,1\n", "data:1: no column key"),
-        ("csv", b"key,value\na,1\nb\n", "data:3: 1 fields where the first line names 2"),
+        ("csv", b"key,value\na,1\nb\n", "data:3: found 1 fields, but the first line has 2"),
         ("csv", b'key,value\na,"1\n', "data:2: not CSV"),
         ("csv", b"key,value\na,\xff\n", "not UTF-8"),
     ],
@@ -172,9 +172,7 @@ def test_of_files_that_were_put_together_each_names_the_columns():
 
     assert pairs_of("".join(pieces).encode(), "csv", tell=told.append) == PEOPLE
     assert pairs_of(b"".join(piece.encode("utf-8-sig") for piece in pieces), "csv", tell=told.append) == PEOPLE
-    assert [line.partition(";")[0] for line in told] == [
-        "aegis: data:3: not imported: the names of the columns again"
-    ] * 2
+    assert [line.partition(";")[0] for line in told] == ["aegis: data:3: skipped a repeated header line"] * 2
 
     lines = ['{"key": "a", "value": "1"}\n', '{"key": "b", "value": "2"}\n']
     assert pairs_of(b"".join(line.encode("utf-8-sig") for line in lines), "jsonl") == [("a", "1"), ("b", "2")]
@@ -201,32 +199,32 @@ def test_what_is_left_out_is_told():
     lines_of(b'"key", "value"\n"a", "1"\n', "csv", tell=told.append)
 
     assert [line.split(";")[0] for line in told] == [
-        "aegis: data:1: not imported: 'People",
+        "aegis: data:1: skipped 'People",
         "aegis: data:2: not imported: 'age'",
         "aegis: data:1: not imported: 'age'",
-        "aegis: data:2: blanks around ' 1' are kept, unlike those around the columns' names",
-        "aegis: data:1: blanks after a ',' are left out, as before the quotation marks here",
+        "aegis: data:2: spaces around ' 1' are kept, unlike those around the column names",
+        "aegis: data:1: spaces after a ',' are ignored, because this line has spaces before a quoted field",
     ]
 
 
 @pytest.mark.parametrize(
     ("form", "text", "said"),
     [
-        ("csv", b"key,value\na,1\n,2\n", "data:3: no key beside the value '2'"),
+        ("csv", b"key,value\na,1\n,2\n", "data:3: the value '2' has no key"),
         ("csv", b"key,Key,KEY\n", "data:1: no column value"),
         ("csv", b"Key,KEY,value\n", "data:1: 'Key' and 'KEY' both name the key"),
-        ("csv", b"a,1\nkey,value\n", "data:1: several fields above line 2, which names the columns"),
-        ("csv", b"title\nkey,value\na,b,c\n", "data:3: 3 fields where line 2 names 2: put quotation marks"),
+        ("csv", b"a,1\nkey,value\n", "data:1: found data above the header in line 2"),
+        ("csv", b"title\nkey,value\na,b,c\n", "data:3: found 3 fields, but line 2 has 2: put quotation marks"),
         ("csv", b'key,value\na,1\nb,"2\nc,3\n', "data:3: not CSV"),
         ("jsonl", b'[{"key":"a"},\n', "data:1: not JSON .*is it a JSON array"),
         ("jsonl", b'{"key":"a","value":"1","value_base64":"/w=="}', "data:1: both value and value_base64"),
         ("jsonl", b'{"key":"a","value":null}', "data:1: value is missing or null"),
         ("jsonl", b'[{"key":"a","value":"1"}]', "data:1: not an object .*is it a JSON array"),
-        ("jsonl", b'{\n"key":"a",\n"value":"1"\n}', "data:1: not JSON .*write one object a line"),
-        ("jsonl", b"key,value\na,1\n", "data:1: not JSON .*if this is CSV, say so with --as csv"),
-        ("csv", b'{"key":"a","value":"1"}', "data:1: not CSV: if this is JSON lines, say so with --as jsonl"),
-        ("csv", b"\x1f\x8b\x08\0\0", "data: no CSV, but packed by gzip: unpack it first"),
-        ("jsonl", b"PK\x03\x04\x14\0", "data: no JSON, but a spreadsheet or a zip archive: save the sheet as CSV"),
+        ("jsonl", b'{\n"key":"a",\n"value":"1"\n}', "data:1: not JSON .*write one object per line"),
+        ("jsonl", b"key,value\na,1\n", "data:1: not JSON .*if this is CSV, use --as csv"),
+        ("csv", b'{"key":"a","value":"1"}', "data:1: not CSV: if this is JSON Lines, use --as jsonl"),
+        ("csv", b"\x1f\x8b\x08\0\0", "data: not CSV, but compressed with gzip: decompress it first"),
+        ("jsonl", b"PK\x03\x04\x14\0", "data: not JSON, but a spreadsheet or a zip archive: save the sheet as CSV"),
     ],
 )
 def test_a_line_that_could_mean_two_things_is_named(form, text, said):
@@ -257,11 +255,11 @@ def test_a_packed_file_is_told_by_its_name(aegis, tmp_path):
     file = tmp_path / "people.csv.gz"
     file.write_bytes(gzip.compress(CSV.encode()))
 
-    assert "no CSV, but packed by gzip: unpack it first" in aegis("import", str(file)).err
+    assert "not CSV, but compressed with gzip: decompress it first" in aegis("import", str(file)).err
 
 
 @pytest.mark.parametrize(
-    ("bad", "said"), [(",4", ":5: no key beside"), ("d," + "x" * 101, ": line 5: the value has 101")]
+    ("bad", "said"), [(",4", ":5: the value '4' has no key"), ("d," + "x" * 101, ": line 5: the value has 101")]
 )
 def test_an_import_puts_all_before_a_bad_line_and_goes_on_from_it(aegis, keys, tmp_path, bad, said):
     file = tmp_path / "people.csv"
@@ -312,4 +310,4 @@ def test_an_export_is_no_csv(aegis, tmp_path):
     ran = aegis("export", str(tmp_path / "all.csv"))
 
     assert ran.code == 2
-    assert "JSON lines are written, not CSV: name it .jsonl" in ran.err
+    assert "the export format is JSON Lines, not CSV: use the extension .jsonl" in ran.err

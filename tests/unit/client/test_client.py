@@ -65,7 +65,7 @@ async def test_a_single_text_is_no_list_of_keys(aegis_cluster: LocalCluster) -> 
     db = aegis_cluster.client()
 
     for keys in ("abc", b"abc"):
-        with pytest.raises(InvalidArgument, match=r"keys = b?'abc' is one value.*put it into a list"):
+        with pytest.raises(InvalidArgument, match=r"keys = b?'abc' is a single value.*wrap it in a list"):
             await db.get_many(keys)
 
 

@@ -40,7 +40,7 @@ async def test_a_dead_node_is_told_as_a_change_and_named(aegis_cluster: LocalClu
     while change.node != gone or change.after is None or change.after.status is not NodeStatus.DOWN:
         change = await anext(changes)
 
-    assert "does not answer" in change.after.health.lacks[0]
+    assert "does not respond" in change.after.health.lacks[0]
     assert await cluster.state() is ClusterState.DEGRADED
 
 
@@ -75,7 +75,7 @@ async def test_nodes_come_and_go(aegis_cluster: LocalCluster) -> None:
     assert gone not in {node.id for node in await cluster.nodes()}
     with pytest.raises(UnknownMember, match=gone):
         await cluster.remove(gone)
-    with pytest.raises(UnknownMember, match="n9 is no member"):
+    with pytest.raises(UnknownMember, match="n9 is not a member"):
         await cluster.drain("n9")
     with pytest.raises(ChangeRefused, match="max_nodes = 2"):
         await Cluster(cluster.client, ClusterConfig(max_nodes=2)).add("n4", NOBODY)

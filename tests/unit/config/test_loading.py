@@ -219,38 +219,44 @@ def test_packets_grow_with_the_largest_value() -> None:
         ({"raft.heartbeat_interval": 0}, "raft.heartbeat_interval = 0 ms: must be a whole number from 1 .*; try 50"),
         ({"raft.heartbeat_interval": "soon"}, "raft.heartbeat_interval = 'soon' ms: .*; try 50"),
         ({"raft.heartbeat_interval": 12.5}, "raft.heartbeat_interval = 12.5 ms: "),
-        ({"raft.election_timeout_min": 40}, r"= 40: must exceed heartbeat_interval \(50 ms\), by far; try 150"),
+        ({"raft.election_timeout_min": 40}, r"= 40: must be well above heartbeat_interval \(50 ms\); try 150"),
         ({"raft.election_timeout_max": 100}, r"= 100: must exceed election_timeout_min \(150 ms\).*; try 300"),
         ({"raft.election_timout_min": 1}, "unknown; did you mean raft.election_timeout_min?"),
         ({"bogus": 1}, "bogus: unknown; "),
         ({"replication.consistency_level": "most"}, "must be one of 'one', 'quorum', 'all'"),
         ({"sharding.strategy": "list"}, "must be one of 'hash', 'range'"),
         ({"cluster.node_id": "a b"}, "cluster.node_id: node id 'a b' is not a name"),
-        ({"cluster.peers": "n2=127.0.0.1:1"}, "cluster.node_id is missing beside cluster.peers"),
-        ({"cluster.node_id": "N1", "cluster.peers": "n1=h:1,n2=h:2"}, "names 'n1', cluster.node_id is 'N1': .* alike"),
+        ({"cluster.peers": "n2=127.0.0.1:1"}, "cluster.node_id is required with cluster.peers"),
+        (
+            {"cluster.node_id": "N1", "cluster.peers": "n1=h:1,n2=h:2"},
+            "has 'n1', but cluster.node_id is 'N1': .* the same way",
+        ),
         ({"cluster.node_id": "a", "cluster.peers": "b=1"}, "address of b = '1': must be host:port"),
-        ({"cluster.node_id": "a", "cluster.peers": "b=h:1,b=h:2"}, "names 'b' twice"),
+        ({"cluster.node_id": "a", "cluster.peers": "b=h:1,b=h:2"}, "lists 'b' twice"),
         ({"cluster.node_id": "a", "cluster.peers": "b c"}, "node id 'b c' is not a name"),
         ({"cluster.peers": 5}, r"cluster.peers = 5: .* try \[\{id = 'n2'"),
         ({"node.listen": "7480"}, "node.listen = '7480': must be host:port"),
         ({"node.listen": "0.0.0.0:7480"}, "--insecure"),
-        ({"node.advertise": "10.0.0.1:7480"}, "node.advertise = '10.0.0.1:7480': other machines can connect"),
+        ({"node.advertise": "10.0.0.1:7480"}, "node.advertise = '10.0.0.1:7480': other machines could connect"),
         ({"cluster.node_id": "a", "cluster.peers": "b=10.0.0.1:1"}, "cluster.peers = '10.0.0.1:1'"),
         ({"cluster.node_id": "a", "cluster.join": "nowhere"}, "cluster.join = 'nowhere': must be host:port"),
-        ({"cluster.join": "127.0.0.1:1"}, "cluster.node_id is missing beside cluster.join"),
+        ({"cluster.join": "127.0.0.1:1"}, "cluster.node_id is required with cluster.join"),
         (
             {"cluster.node_id": "a", "cluster.join": "127.0.0.1:1", "cluster.peers": "a=127.0.0.1:2"},
-            "cluster.join beside cluster.peers: .* leave one of them out",
+            "cluster.join can't be combined with cluster.peers: .* remove one of them",
         ),
         (
             {"cluster.node_id": "a", "cluster.join": "127.0.0.1:1", "node.peer_listen": "0.0.0.0:7481"},
-            "the others can't connect to that: .* --peer-advertise",
+            "other nodes can't connect to a wildcard address: .* --peer-advertise",
         ),
         ({"raft.priority": -1}, "raft.priority = -1 points: .*; try 1"),
         ({"limits.value_bytes": 9 * 1024 * 1024}, "from 1024 to 8388608"),
         ({"node.data": ""}, "node.data = ''"),
         ({"node.http": "7482"}, "node.http = '7482': must be host:port"),
-        ({"node.http": "0.0.0.0:7482"}, "node.http = '0.0.0.0:7482': other machines can connect there.*--insecure"),
+        (
+            {"node.http": "0.0.0.0:7482"},
+            "node.http = '0.0.0.0:7482': other machines could connect without TLS.*--insecure",
+        ),
         ({"node.log_format": "xml"}, "must be one of 'text', 'json'"),
         ({"node.insecure": "perhaps"}, "node.insecure = 'perhaps': must be true or false"),
         ({"raft.heartbeat_interval": "50ms"}, "= '50ms' ms: must be a whole number from 1 to 60000, without a unit"),
@@ -276,10 +282,13 @@ def test_a_bad_value_is_named_with_a_good_one(flags: dict[str, Any], said: str) 
         ("[raft\n", "aegis.toml: not TOML: .* line 1"),
         (
             "[raft]\nheartbeat_interval = 20\nHeartbeat-Interval = 30\n",
-            "raft.heartbeat_interval and raft.Heartbeat-Interval are one setting: remove one",
+            "raft.heartbeat_interval and raft.Heartbeat-Interval are the same setting: remove one",
         ),
-        ("[raft]\n[Raft]\nheartbeat_interval_ms = 2\nheartbeat_interval = 3", "are one setting: remove one"),
-        ("[node]\ndata = “here”\n", r"line 2 has a LEFT DOUBLE QUOTATION MARK \('“'\): type a plain one"),
+        ("[raft]\n[Raft]\nheartbeat_interval_ms = 2\nheartbeat_interval = 3", "are the same setting: remove one"),
+        (
+            "[node]\ndata = “here”\n",
+            r"line 2 has a LEFT DOUBLE QUOTATION MARK \('“'\): replace it with the ASCII character",
+        ),
         ('[cluster]\nnode_id = "n1"\npeers = [{id = "n2"}]\n', "aegis.toml: cluster.peers = .*missing required field"),
         ('[cluster]\nnode_id = "n1"\npeers = [{id = 2, address = 5}]\n', "aegis.toml: cluster.peers = "),
     ],
@@ -311,14 +320,14 @@ def test_open_addresses_are_allowed_when_asked_for_and_warned_about() -> None:
     config = load_config(flags={"node.listen": "0.0.0.0:7480", "node.insecure": True}, environment={})
 
     assert len(config.notes()) == 1
-    assert config.notes()[0].startswith("insecure: node.listen = 0.0.0.0:7480: anybody who can connect")
+    assert config.notes()[0].startswith("insecure: node.listen = 0.0.0.0:7480: anyone who can connect")
 
 
 def test_a_port_for_probes_that_others_can_reach_is_warned_about_in_its_own_words() -> None:
     config = load_config(flags={"node.http": "0.0.0.0:7482", "node.insecure": True}, environment={})
 
     assert len(config.notes()) == 1
-    assert config.notes()[0].startswith("insecure: node.http = 0.0.0.0:7482: anybody who can connect there can see")
+    assert config.notes()[0].startswith("insecure: node.http = 0.0.0.0:7482: anyone who can connect can see")
 
 
 def test_every_setting_says_what_it_is() -> None:

@@ -141,7 +141,7 @@ def test_a_re_used_actor_is_noticed_by_its_owner_and_by_others() -> None:
     with pytest.raises(ActorReused):
         replica.merge(restored)
     restored.add("w")
-    with pytest.raises(ActorReused, match="Give the restored or cloned replica an actor id of its own"):
+    with pytest.raises(ActorReused, match="Give the restored or cloned replica a new actor id"):
         replica.merge(restored)
 
     assert third == replica
@@ -335,7 +335,7 @@ def test_text_is_no_list_of_elements_or_actors() -> None:
         lambda: ORSet("a").update(b"abc"),
         lambda: GSet("a").collect(VersionVector(), retired="abc"),
     ):
-        with pytest.raises(InvalidArgument, match="put it into a list"):
+        with pytest.raises(InvalidArgument, match="wrap it in a list"):
             misuse()
     with pytest.raises(InvalidArgument, match="give a dict"):
         LWWMap("a").update("abc")  # type: ignore[arg-type]
@@ -379,7 +379,7 @@ def test_text_of_other_libraries_is_kept_as_pythons_own() -> None:
 
 
 def test_a_member_of_an_enum_is_refused_as_a_value_because_it_would_lose_its_name() -> None:
-    with pytest.raises(UnencodableValue, match="a Level would not come back"):
+    with pytest.raises(UnencodableValue, match="a Level can't round-trip"):
         LWWMap("a").set("level", Level.HIGH)
     with pytest.raises(InvalidArgument, match="HIGH"):
         ORSet("a").add(Level.HIGH)

@@ -109,7 +109,7 @@ def test_the_members_must_agree_on_who_is_retired_first() -> None:
     one.collect(cut, retired=["x"])
     other.collect(cut, retired=["y"])
 
-    with pytest.raises(MergeMismatch, match="'x' was retired where the other side retired 'y'"):
+    with pytest.raises(MergeMismatch, match="retired 'x' where the other retired 'y'"):
         one.merge(other)
     assert one.value() == {"x", "y"}
 
@@ -123,7 +123,7 @@ def test_a_retired_name_cannot_be_used_again() -> None:
 
     with pytest.raises(ActorReused, match="'left' is used twice: it was retired"):
         replica.copy("left")
-    with pytest.raises(ActorReused, match="retired after its dot 1, and has written"):
+    with pytest.raises(ActorReused, match="has written since it was retired at its dot 1"):
         replica.merge(delta)
     with pytest.raises(ActorReused):
         left.merge(replica)
@@ -159,7 +159,7 @@ def test_what_is_older_than_all_names_that_are_remembered_is_refused() -> None:
         (["a"], "'a' can't be retired here: .* own actor id"),
         (["(retired)"], "can't be retired here"),
         (["late"], r"actor 'late' can't be retired at this cut, which has \[\(1, 1\)\] of its dots"),
-        (["gap"], "take a cut that has them all"),
+        (["gap"], "use a cut that includes all of them"),
     ],
 )
 def test_who_may_still_write_is_not_retired(retired: list[str], reason: str) -> None:

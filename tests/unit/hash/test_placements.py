@@ -78,11 +78,11 @@ def test_text_is_no_list_of_nodes_or_keys(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
 
     for text in ("abc", b"abc"):
-        with pytest.raises(InvalidNode, match=r"nodes = b?'abc'.*put it into a list"):
+        with pytest.raises(InvalidNode, match=r"nodes = b?'abc'.*wrap it in a list"):
             made(nodes=text)
         with pytest.raises(InvalidNode, match="nodes = "):
             made().add_nodes(text)
-        with pytest.raises(InvalidKey, match=r"keys = b?'abc'.*put it into a list"):
+        with pytest.raises(InvalidKey, match=r"keys = b?'abc'.*wrap it in a list"):
             placement(algorithm).get_many(text)
     with pytest.raises(InvalidNode, match="nodes = 3 is of type int"):
         made(nodes=3)

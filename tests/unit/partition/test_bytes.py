@@ -139,7 +139,7 @@ def test_bytes_of_a_newer_version_are_refused_naming_both() -> None:
     newer = bytearray(RangeStrategy("id").to_bytes())
     newer[4] = 2
 
-    with pytest.raises(IncompatibleVersion, match="version 2, this program reads version 1"):
+    with pytest.raises(IncompatibleVersion, match="version 2, but this release reads version 1"):
         strategy_from_bytes(bytes(newer))
 
 

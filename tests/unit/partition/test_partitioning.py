@@ -389,7 +389,7 @@ def test_text_is_no_list_of_bounds_values_or_ranges() -> None:
         lambda: ListStrategy("country", {"eu": "de"}),
         lambda: PartitionMap(HashStrategy("id"), "abc"),  # type: ignore[arg-type]
     ):
-        with pytest.raises(InvalidArgument, match="put it into a list"):
+        with pytest.raises(InvalidArgument, match="wrap it in a list"):
             misuse()
     with pytest.raises(InvalidBoundary, match="give a dict"):
         ListStrategy("country", ["de", "fr"])  # type: ignore[arg-type]

@@ -87,7 +87,11 @@ async def test_a_single_nodes_settings_stay_its_own_and_are_reported():
 
         found = "\n".join(setting_differences([each.node.status() for each in nodes], "n1"))
 
-    assert found.count("consistency_level") == found.count("n1 uses consistency_level = one, the cluster quorum") == 1
+    assert (
+        found.count("consistency_level")
+        == found.count("n1 uses consistency_level = one, but the cluster uses quorum")
+        == 1
+    )
     assert "election_timeout_min differs: 300 ms on n1; 150 ms on n2, n3" in found
     assert "n2 may start needless elections" in found
 

@@ -107,7 +107,7 @@ def test_calls_that_cannot_work_name_the_cause():
         ({"machines": [Account()]}, "not a subclass of StateMachine"),
         ({"machines": [Account, type("Account", (Account,), {})]}, "both have a class Account"),
         ({"machines": [type("A" * 1201, (Account,), {})]}, "at most 64 classes"),
-        ({"machines": [Account], "state_machine": Notes}, "machines beside state_machine"),
+        ({"machines": [Account], "state_machine": Notes}, "machines can't be combined with state_machine"),
     ],
 )
 def test_an_unusable_list_of_classes_is_refused(options, message):

@@ -115,9 +115,9 @@ def test_a_size_that_makes_no_cluster_is_refused(size: Any) -> None:
 
 async def test_a_node_that_is_not_there_is_named() -> None:
     async with LocalCluster(1) as cluster:
-        with pytest.raises(InvalidArgument, match="no node 'n7' here, only n1"):
+        with pytest.raises(InvalidArgument, match="no node 'n7'; the nodes are n1"):
             await cluster.stop("n7")
-        with pytest.raises(ConfigError, match="runs already"):
+        with pytest.raises(ConfigError, match="is already running"):
             await cluster.start("n1")
         await cluster.stop("n1")
         await cluster.stop("n1")
@@ -137,7 +137,7 @@ async def test_a_directory_of_another_size_is_refused(tmp_path: Path) -> None:
     async with LocalCluster(3, directory=tmp_path):
         pass
 
-    with pytest.raises(WrongIdentity, match=r"size = 5: the cluster in this directory began with 3 nodes"):
+    with pytest.raises(WrongIdentity, match=r"size = 5: the cluster in this directory was bootstrapped with 3 nodes"):
         await LocalCluster(5, directory=tmp_path).__aenter__()
 
 
@@ -160,7 +160,7 @@ async def test_a_raft_node_that_is_told_of_nobody_begins_nothing_beside_those_th
     for node in nodes[1:]:
         await node.start()
 
-    with pytest.raises(ConfigError, match="b, c in this program count node a among theirs"):
+    with pytest.raises(ConfigError, match="b, c in this process list node a as a peer"):
         await RaftNode(RaftConfig("a"), tmp_path, cluster="known").start()
 
     for node in nodes:

@@ -12,7 +12,7 @@ from aegis_replication.errors import DiskFailed, NodeFailed, OutcomeUnknown
 from aegis_replication.state_machine.commands import Put
 
 HUNG_SECONDS = 60.0
-REASON = "node n?1 has ended by itself: DiskFailed: "
+REASON = "node n?1 stopped after a failure: DiskFailed: "
 
 
 @pytest.mark.parametrize("own_thread", [False, True])
@@ -46,7 +46,7 @@ async def test_calls_that_wait_end_with_their_node(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "data")
 
     for call in calls:
-        with pytest.raises(NodeFailed, match="ended by itself"):
+        with pytest.raises(NodeFailed, match="stopped after a failure"):
             await call
     await db.close()
 
@@ -71,7 +71,7 @@ async def test_a_write_that_its_node_has_logged_has_an_unknown_outcome(tmp_path:
         await asyncio.sleep(0)
     shutil.rmtree(tmp_path / leader.node.id)
 
-    with pytest.raises(OutcomeUnknown, match="ended by itself"):
+    with pytest.raises(OutcomeUnknown, match="stopped after a failure"):
         await writing
     await leader.close()
 

@@ -112,7 +112,7 @@ async def test_a_directory_in_use_is_refused_and_left_alone(tmp_path: Path) -> N
         ("file", StorageError, "file is a file, or lies below one: check the path"),
         ("file/data", StorageError, "data is a file, or lies below one: check the path"),
         ("link", StorageError, "or it is a link to none: mount its volume"),
-        ("", ConfigError, "path = '': name a directory"),
+        ("", ConfigError, "path = '': give a directory"),
         (b"data", ConfigError, "give a directory as str or Path"),
     ],
 )
@@ -133,7 +133,7 @@ async def test_a_database_that_was_closed_is_not_started_again(tmp_path: Path) -
     async with aegis.open(tmp_path) as db:
         pass
 
-    with pytest.raises(ConfigError, match="was closed: call open"):
+    with pytest.raises(ConfigError, match="is closed: call open"):
         await db.start()
 
 
@@ -385,20 +385,26 @@ async def test_a_call_without_a_leader_says_what_the_node_says() -> None:
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
-        ({"peers": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}}, ConfigError, "listen is missing"),
+        ({"peers": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}}, ConfigError, "listen is required"),
         ({"peers": {"n2": "127.0.0.1:2"}, "listen": "127.0.0.1:3"}, ConfigError, "no address for n1"),
-        ({"listen": "0.0.0.0:7480"}, ConfigError, "TLS is not required.*insecure=True"),
+        ({"listen": "0.0.0.0:7480"}, ConfigError, "could connect without TLS.*insecure=True"),
         ({"http": "0.0.0.0:7490"}, ConfigError, "http = '0.0.0.0:7490'.*insecure=True"),
         ({"peers": {"n1": "10.0.0.1:1"}, "listen": "127.0.0.1:2"}, ConfigError, r"peers\['n1'\] = '10.0.0.1:1'"),
         (
             {"peers": {"n1": "0.0.0.0:1", "n2": "127.0.0.1:2"}, "listen": "127.0.0.1:3"},
             ConfigError,
-            r"peers\['n1'\] = '0.0.0.0:1': others can't connect to that: say where they can with peer_advertise",
+            (
+                r"peers\['n1'\] = '0.0.0.0:1': others can't connect to a wildcard address: advertise a reachable one "
+                r"with peer_advertise"
+            ),
         ),
         (
             {"peers": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}, "listen": "0.0.0.0:3"},
             ConfigError,
-            "listen = '0.0.0.0:3': others can't connect to that: say where they can with advertise",
+            (
+                "listen = '0.0.0.0:3': others can't connect to a wildcard address: advertise a reachable one with "
+                "advertise"
+            ),
         ),
         (
             {"peers": {"n1": "10.0.0.1:1"}, "joins": True, "listen": "10.0.0.1:0", "advertise": "n1:0"},

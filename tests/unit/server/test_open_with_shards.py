@@ -36,8 +36,8 @@ async def start_and_stop(path: Path, **arguments: Any) -> None:
         ({"shards": True}, "shards = True: give a number"),
         ({"shards": Sharding(split_bytes=5)}, "1 KiB to 1 TiB"),
         ({"shards": Sharding(replace_after_ms=5)}, "replace_after_ms = 5: .* from 1000"),
-        ({"shards": Sharding(replication_factor=2)}, "begins with 1: .* set replication_factor = 1"),
-        ({"shards": 2, "state_machine": Tally}, "Leave one of them out"),
+        ({"shards": Sharding(replication_factor=2)}, "is bootstrapped with 1: .* set replication_factor = 1"),
+        ({"shards": 2, "state_machine": Tally}, "omit one of them"),
         ({"shards": 2, "zone": "a\nb"}, "zone = .* printable"),
     ],
 )
@@ -62,7 +62,7 @@ async def test_a_lone_node_keeps_its_shards_whatever_it_is_opened_with(
             assert sorted(db.node.status()["groups"]) == ["0", "2", "3"]
 
     count, policy = [line for line in caplog.messages if "no effect" in line]
-    assert "shard_count = 5 has no effect, the cluster has 2" in count
+    assert "shard_count = 5 has no effect, because the cluster uses 2" in count
     assert "change it with `aegis shard policy`" in policy
 
 

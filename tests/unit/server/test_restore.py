@@ -34,7 +34,9 @@ async def test_a_backup_becomes_the_directory_of_a_new_cluster(tmp_path: Path) -
 async def test_nothing_is_restored_over_data_or_under_the_old_name(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
-    with pytest.raises(StorageError, match="holds the data of node n1 of cluster aegis: a backup is never restored"):
+    with pytest.raises(
+        StorageError, match="holds the data of node n1 of cluster aegis, and a restore never overwrites"
+    ):
         await aegis.restore(backup, tmp_path / "orders", cluster="orders-2")
     with pytest.raises(WrongIdentity, match="is from cluster aegis"):
         await aegis.restore(backup, tmp_path / "restored", cluster="aegis")

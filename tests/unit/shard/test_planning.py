@@ -69,7 +69,7 @@ def test_a_draining_node_leads_nothing_and_keeps_its_replicas() -> None:
 def test_too_few_nodes_for_the_factor_are_refused() -> None:
     shards = place("hash", 16, THREE)
 
-    with pytest.raises(InvalidArgument, match="3 replicas of each shard need 3 nodes, there are 2"):
+    with pytest.raises(InvalidArgument, match="3 replicas of each shard need 3 nodes, but there are 2"):
         plan(shards, {**THREE, "n3": "leaving"})
 
 
@@ -102,11 +102,11 @@ def test_planning_comes_to_rest_within_the_ideal(seed: int) -> None:
 @pytest.mark.parametrize(
     ("misuse", "said"),
     [
-        (lambda: place("hash", 4, "abc"), "nodes = 'abc' is one value where several are expected"),
-        (lambda: place("hash", 4, ["n1", "n2", "n1"]), "nodes names 'n1' twice"),
+        (lambda: place("hash", 4, "abc"), "nodes = 'abc' is a single value, but a list is expected"),
+        (lambda: place("hash", 4, ["n1", "n2", "n1"]), "nodes lists 'n1' twice"),
         (lambda: place("hash", 4, THREE, factor="3"), "factor = '3': give a whole number"),
         (lambda: place("hash", 4, THREE, factor=True), "factor = True: give a whole number"),
-        (lambda: ShardMap("hash", [Shard(2, voters="abc")]), "voters of shard 2 = 'abc' is one value"),
+        (lambda: ShardMap("hash", [Shard(2, voters="abc")]), "voters of shard 2 = 'abc' is a single value"),
         (lambda: plan(place("hash", 4, THREE), {**THREE, "n3": "down"}, factor=2), "state 'down' of node 'n3': give"),
         (lambda: plan(place("hash", 4, THREE), [*THREE]), "give a dict of names and states"),
     ],

@@ -81,7 +81,7 @@ def test_newer_rows_take_the_place_of_older_ones() -> None:
         (
             lambda: place("hash", 16, NODES, factor=5),
             InvalidArgument,
-            "5 replicas of each shard need 5 nodes, there are 3",
+            "5 replicas of each shard need 5 nodes, but there are 3",
         ),
         (lambda: place("hash", 16, NODES, factor=0), InvalidArgument, "at least one replica"),
         (lambda: place("hash", 16, NODES).token(7), InvalidKey, "give text or bytes"),  # type: ignore[arg-type]

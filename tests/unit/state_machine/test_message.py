@@ -63,7 +63,7 @@ def test_a_command_is_routed_to_the_one_shard_that_holds_its_footprint():
 
 
 def test_an_object_with_a_key_is_not_taken_for_an_operation():
-    with pytest.raises(InvalidCommand, match="no condition or operation"):
+    with pytest.raises(InvalidCommand, match="not a condition or an operation"):
         LAYOUT.ids_of_piece(msgspec.defstruct("Other", ["key"])(b"a"))
 
 

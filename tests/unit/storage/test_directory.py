@@ -265,7 +265,7 @@ def test_what_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "cure"),
     [
-        (errno.EROFS, "mount its file system for writing, or name another place"),
+        (errno.EROFS, "mount its file system read-write, or use another path"),
         (errno.ENOSPC, "free space on that disk"),
         (errno.EACCES, "check the path and its permissions"),
     ],

@@ -103,7 +103,7 @@ async def test_an_answer_that_is_no_handshake_is_a_protocol_error(sandbox: Any, 
 async def test_another_protocol_version_names_both_ranges(sandbox: Any) -> None:
     address = await sandbox.server(answering(encode_hello(Hello("client", 4, 5))))
 
-    with pytest.raises(ProtocolError, match="4 to 5 there, 1 to 1 here"):
+    with pytest.raises(ProtocolError, match="versions 4 to 5, and this side 1 to 1"):
         await Ear().connect(address)
 
 

@@ -132,7 +132,7 @@ async def test_many_silent_connections_do_not_keep_a_peer_out(sandbox: Any, unti
         pytest.param({"target": "n3"}, "you reached n1, not 'n3'", id="meant-for-another"),
         pytest.param({"target": ""}, "you reached n1, not ''", id="meant-for-anybody"),
         pytest.param({"node": "n1"}, "two nodes are called n1", id="itself"),
-        pytest.param({"lowest": 2, "highest": 9}, "versions 1 to 1 there, 2 to 9 here", id="newer-version"),
+        pytest.param({"lowest": 2, "highest": 9}, "versions 1 to 1, and this side 2 to 9", id="newer-version"),
         pytest.param({"lowest": 3, "highest": -3}, "versions", id="absurd-version"),
         pytest.param({"role": "client", "node": ""}, "clients connect to 127.0.0.1:7777", id="a-client"),
         pytest.param({"role": "\n\x1b[2Jadmin"}, "role '\\n\\x1b[2Jadmin' is unknown", id="unknown-role"),

@@ -176,7 +176,7 @@ async def test_a_new_incarnation_of_a_peer_replaces_the_link_to_the_old_one(sand
         pytest.param({"node": "n3"}, "it is 'n3', not n2", id="another-node"),
         pytest.param({"cluster": "other"}, "it belongs to cluster 'other'", id="another-cluster"),
         pytest.param({"role": "client"}, "not a port for peers", id="a-port-for-clients"),
-        pytest.param({"lowest": 5, "highest": 6}, "versions 5 to 6 there, 1 to 1 here", id="a-newer-version"),
+        pytest.param({"lowest": 5, "highest": 6}, "versions 5 to 6, and this side 1 to 1", id="a-newer-version"),
         pytest.param({"refusal": "go\naway"}, "refused this node: 'go\\naway'", id="a-refusal"),
     ],
 )

@@ -51,8 +51,14 @@ def test_a_port_beside_one_on_loopback_says_nothing_about_other_machines() -> No
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ({"advertise": "0.0.0.0:7480"}, r"node\.advertise = '0\.0\.0\.0:7480': stands for all addresses"),
-        ({"peer_advertise": "[::]:7481"}, r"node\.peer_advertise = '\[::\]:7481': stands for all addresses"),
+        (
+            {"advertise": "0.0.0.0:7480"},
+            r"node\.advertise = '0\.0\.0\.0:7480': a wildcard address can't be connected to",
+        ),
+        (
+            {"peer_advertise": "[::]:7481"},
+            r"node\.peer_advertise = '\[::\]:7481': a wildcard address can't be connected to",
+        ),
     ],
 )
 def test_an_address_that_leads_each_caller_to_itself_is_refused_by_name(flags: dict[str, Any], message: str) -> None:

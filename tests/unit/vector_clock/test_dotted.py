@@ -98,7 +98,7 @@ def test_a_sibling_that_cannot_come_back_is_named_by_its_place() -> None:
     stored = DottedVersionVectorSet.new({"at": [1, {2: "x"}]}, "t").update("fine", context=VectorClock(), server="s")
 
     with pytest.raises(
-        UnencodableValue, match=r"values\(\)\[1\]\['at'\]\[1\] can't go into JSON: the key 2"
+        UnencodableValue, match=r"values\(\)\[1\]\['at'\]\[1\] can't be encoded as JSON: the key 2"
     ) as refused:
         stored.to_json()
 

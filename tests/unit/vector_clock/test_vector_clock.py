@@ -161,7 +161,7 @@ def test_bytes_of_anything_else_are_one_typed_error(encoded: bytes) -> None:
 def test_bytes_from_a_newer_version_are_refused_naming_both() -> None:
     newer = msgspec.msgpack.encode([2, "VectorClock", []])
 
-    with pytest.raises(IncompatibleVersion, match="version 2, this program reads up to 1"):
+    with pytest.raises(IncompatibleVersion, match="version 2, but this release reads versions up to 1"):
         VectorClock.from_bytes(newer)
 
 
@@ -259,7 +259,7 @@ def test_text_is_no_list_of_counts_dots_or_nodes() -> None:
         lambda: VectorClock().prune("abc", VectorClock()),
         lambda: DottedVersionVectorSet({"a": (3, "xyz")}),
     ):
-        with pytest.raises(InvalidArgument, match=r"put it into a list|give a dict"):
+        with pytest.raises(InvalidArgument, match=r"wrap it in a list|give a dict"):
             misuse()
     with pytest.raises(InvalidArgument, match="give a dict"):
         VectorClock(["a", "b"])  # type: ignore[list-item]

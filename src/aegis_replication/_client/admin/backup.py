@@ -28,7 +28,7 @@ BACKUP_SECONDS: Final = 3600.0
 OnBackup: TypeAlias = Callable[[int, int], None]
 """A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
-_TIMED_OUT: Final = "the backup timed out: give it more time (timeout)"
+_TIMED_OUT: Final = "the backup timed out: give a longer timeout"
 _MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
 # Bytes in all, the bytes of this chunk, and the cluster and node that they come from.
 _CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
@@ -95,7 +95,8 @@ class BackupClient:
                 except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
                     if was_damaged:
                         raise StorageError(
-                            f"{path}: what {head.node} saved was damaged twice: look at its disk and at this one"
+                            f"{path}: the snapshot from {head.node} was damaged in two attempts: check the disks of "
+                            "that node and of this machine"
                         ) from error
                     was_damaged = True
         except BaseException:
@@ -162,7 +163,7 @@ def _decode_made(body: bytes) -> EntryId:
     try:
         return EntryId(*_MADE.decode(body))
     except UNDECODABLE as error:
-        raise ProtocolError(f"malformed answer about a backup: {error}") from None
+        raise ProtocolError(f"malformed reply to a backup request: {error}") from None
 
 
 def _decode_chunk(body: bytes) -> tuple[int, bytes, str, str]:

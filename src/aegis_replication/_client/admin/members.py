@@ -258,13 +258,13 @@ class MembersClient:
         while True:
             row = members.find(node)
             if row is None:
-                raise UnknownMember(f"{node} was removed meanwhile")
+                raise UnknownMember(f"{node} was removed in the meantime")
             if on_progress is not None:
                 on_progress(members)
             is_over = row.role == role and not members.is_joint
             if row.refused:
                 what = f"{node} is a {role}" if is_over else begun
-                raise Refused(f"{what}, but {members.leader} gives it no connection: {row.refused}")
+                raise Refused(f"{what}, but {members.leader} refuses its connections: {row.refused}")
             if is_over:
                 return members
             if loop.time() + PAUSE_SECONDS >= deadline:
@@ -274,8 +274,9 @@ class MembersClient:
                         "it with --join; if the address is wrong, remove it and add it with the right one"
                     )
                 raise DeadlineExceeded(
-                    f"{begun} and still catches up: it has {row.match_index:,} entries and lacks {row.lag_entries:,}. "
-                    "Replication continues: repeat the call to wait for it, or see `aegis status`"
+                    f"{begun} and is still catching up: it has {row.match_index:,} entries and lacks "
+                    f"{row.lag_entries:,}. Replication continues: repeat the call to wait for it, or see `aegis "
+                    "status`"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
             try:

@@ -144,7 +144,7 @@ class ShardBackup:
                 return bytes(piece)
             if chunk.checksum is not None or not chunk.data:
                 break
-        raise Unavailable(f"a piece of group {part.group} came damaged from {address}")
+        raise Unavailable(f"a chunk of group {part.group} from {address} is damaged")
 
     async def _ask(self, address: str, request: BackupRequest, result: Any) -> Any:
         """Send one node a request, and return its answer as a value of the type `result`."""
@@ -154,7 +154,7 @@ class ShardBackup:
         try:
             return msgspec.msgpack.decode(answer, type=result)
         except UNDECODABLE as error:
-            raise ProtocolError(f"malformed answer of {address} about a backup: {error}") from None
+            raise ProtocolError(f"malformed reply from {address} to a backup request: {error}") from None
 
     async def _ask_all(self, addresses: Iterable[str], request: Find | Release, result: Any) -> dict[str, Any]:
         """Send nodes a request at once, and return the answers that come. Raises a refusal if there are none."""

@@ -111,5 +111,5 @@ class UsersClient(MembersClient):
         body = msgspec.msgpack.encode(rules.AccessRequest(change, 1 + secrets.randbits(62)))
         reply = msgspec.msgpack.decode(await self._request(wire.ACCESS, what, body, deadline), type=rules.AccessReply)
         if reply.lagging:
-            log.warning("%s: done, but not yet on %s: see `aegis status`", what, ", ".join(reply.lagging))
+            log.warning("%s: committed, but not yet applied on %s: see `aegis status`", what, ", ".join(reply.lagging))
         return reply.users

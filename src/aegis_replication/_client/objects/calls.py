@@ -133,7 +133,7 @@ class ObjectCalls:
     ) -> Answer:
         """Repeat `attempt` until a node serves it. At `deadline` a node's refusal is raised, else the last error."""
         if self._count >= CALLS_MAX:
-            raise Overloaded(f"{CALLS_MAX:,} calls wait in this client already: send again later")
+            raise Overloaded(f"{CALLS_MAX:,} calls are already pending in this client: try again later")
         exchange = self._exchange
         refusal: AegisError | None = None
         last_error: AegisError
@@ -206,13 +206,13 @@ class ObjectCalls:
                 return found
         if len(refusals) == len(endpoints):
             raise refusals[0]
-        raise Unavailable(f"no node that answers knows where {node!r} is: check the name with status()")
+        raise Unavailable(f"no reachable node knows the address of {node!r}: check the name with status()")
 
     async def _link(self, address: str, deadline: float) -> Link:
         """Return the connection to a node. Raises IncompatibleVersion if its program has no objects."""
         link = await self._exchange.links.get(address, _left(deadline, ASK_SECONDS))
         if not link.connection.hello.features & wire.SERVES_OBJECTS:
-            raise IncompatibleVersion(f"the node at {address} runs a program without objects: upgrade it")
+            raise IncompatibleVersion(f"the node at {address} runs a version without CRDT objects: upgrade it")
         return link
 
     # --- at one node ---
@@ -238,10 +238,10 @@ class ObjectCalls:
             exchange.send(call, link, OWN_GROUP)
             return _ANSWER.decode(await call.future)
         except UNDECODABLE as error:
-            raise ProtocolError(f"{what}: malformed answer of {link.address}: {error}") from None
+            raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
         except DeadlineExceeded:
             if seconds >= ANSWER_SECONDS and link.heard_at <= call.begun_at:
-                exchange.links.drop(link, f"{link.address} gave no answer for {seconds:.1f} s")
+                exchange.links.drop(link, f"{link.address} didn't respond for {seconds:.1f} s")
             raise
         finally:
             exchange.end(call)
@@ -255,7 +255,7 @@ class ObjectCalls:
                 async with asyncio.timeout_at(deadline), lane.entrance:
                     await self._wait_for_session(what, make(b"", 0, 0).name, lane, deadline, link)
             except TimeoutError:
-                raise Unavailable(f"{link.address} gave no answer in time; nothing was changed") from None
+                raise Unavailable(f"{link.address} didn't respond in time; nothing was changed") from None
         session = lane.session
         sequence = session.take_sequence()
         try:
@@ -275,7 +275,7 @@ class ObjectCalls:
             else:
                 lane.answered.clear()
                 await lane.answered.wait()
-        raise Unavailable(f"the connection to {link.address} has ended")
+        raise Unavailable(f"the connection to {link.address} was closed")
 
     async def _deliver(self, what: str, update: Update, session: Session, deadline: float, link: Link) -> Answer:
         """Resend an update until its node reports the outcome. Another node could not deduplicate it."""

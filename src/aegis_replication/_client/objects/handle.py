@@ -48,7 +48,7 @@ class ObjectHandle:
     def at(self, key: Any, kind: type | str) -> Self:
         """Return the handle of the object of type `kind` under `key` of this ORMap."""
         if self._kind != ORMap.NAME:
-            raise InvalidCommand(f"{self._kind} holds no other objects: only ORMap has at()")
+            raise InvalidCommand(f"{self._kind} can't contain other objects: only ORMap has at()")
         inner = copy(self)
         inner._kind = ORMap().at(key, methods.type_of(kind)).NAME
         inner._path = (*self._path, (key, inner._kind))
@@ -87,7 +87,7 @@ class ObjectHandle:
         for. A concurrent update survives, and the object then holds only that update. Raises the errors of `change`.
         """
         if self._path:
-            raise InvalidCommand(f"{self!r} is inside of a map: call remove(key) on the map")
+            raise InvalidCommand(f"{self!r} is nested in a map: call remove(key) on the map")
         await self._update(methods.DELETE, (), {}, consistency, timeout)
 
     async def _update(
@@ -178,7 +178,7 @@ async def list_objects(
     if prefix != "":
         check_name(prefix)
     if limit is not None and (type(limit) is not int or limit < 1):
-        raise InvalidArgument(f"limit = {limit!r}: give a whole number from 1 on, or None")
+        raise InvalidArgument(f"limit = {limit!r}: give a whole number of at least 1, or None")
     found: list[tuple[str, str]] = []
     while True:
         request = Listing(prefix, found[-1]) if found else Listing(prefix)

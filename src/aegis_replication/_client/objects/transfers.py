@@ -38,7 +38,7 @@ async def fetch_copy(calls: ObjectCalls, what: str, node: str, seconds: float) -
         try:
             pieces.append(msgspec.convert(answer.result, Piece))
         except msgspec.ValidationError as error:
-            raise ProtocolError(f"{what}: malformed answer of {node}: {error}") from None
+            raise ProtocolError(f"{what}: malformed reply from {node}: {error}") from None
     return pieces
 
 
@@ -58,7 +58,7 @@ async def import_objects(calls: ObjectCalls, export: bytes, consistency: str, no
 
 async def hand_over_objects(calls: ObjectCalls, node: NodeId, address: str, others: list[str], deadline: float) -> None:
     """Stop the updates at `node`, and wait until a node at `others` has all its changes. Raises ChangeRefused."""
-    what, now = f"hand over the objects of {node}", asyncio.get_running_loop().time
+    what, now = f"transfer the objects of {node}", asyncio.get_running_loop().time
     for other in cycle(others):
         with suppress(Unavailable, DeadlineExceeded):
             left = await calls.read(what, Leave(""), address, min(deadline, now() + calls.ask_seconds(address)))
@@ -69,6 +69,6 @@ async def hand_over_objects(calls: ObjectCalls, node: NodeId, address: str, othe
         if now() >= deadline:
             break
     raise ChangeRefused(
-        f"{node} has changes of objects that no other node shows. Let it reach its peers; or save them by "
-        f"`aegis crdt export FILE --node {node} --consistency one`, import that at another node, and ask again"
+        f"{node} has CRDT updates that no other node has. Reconnect it to its peers; or save the updates with `aegis "
+        f"crdt export FILE --node {node} --consistency one`, import the file on another node, and try again"
     )

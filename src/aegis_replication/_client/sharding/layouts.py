@@ -74,14 +74,16 @@ class Layout:
         if isinstance(piece, Guard):
             return [self._id_of_guard(piece)]
         if not isinstance(piece, _PIECES):
-            raise InvalidCommand(f"batch: {piece!r:.80} is no condition or operation: give Put, Delete or the like")
+            raise InvalidCommand(
+                f"batch: {piece!r:.80} is not a condition or an operation: give a command such as Put or Delete"
+            )
         if not isinstance(piece, DeleteRange):
             return [self.owner_of(piece)]
         shards = self.ids_of_range(piece.start, piece.end)
         if piece.limit and len(shards) > 1:
             raise InvalidCommand(
-                f"batch: the range from {piece.start[:60]!r} spans shards, so it can't have a limit: leave the limit "
-                "out, or use delete_range()"
+                f"batch: the range from {piece.start[:60]!r} spans shards, so it can't have a limit: omit the limit, "
+                "or use delete_range()"
             )
         return shards
 
@@ -149,7 +151,9 @@ class Layouts:
         pause = 0.0
         while (layout := self.newest()).map[shard].generation <= generation:
             if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
-                raise Unavailable(f"{name}: timed out; shard {shard} has split, and the catalog hasn't noted that yet")
+                raise Unavailable(
+                    f"{name}: timed out; shard {shard} has split, and the catalog hasn't recorded the split yet"
+                )
             await asyncio.sleep(pause)
             await self._routes.fetch(name, seconds_until(deadline))
             pause = min(max(2 * pause, _PAUSE_SECONDS), _PAUSE_SECONDS_MAX)

@@ -94,7 +94,7 @@ class Snapshot:
 
     async def __aenter__(self) -> Self:
         if self._marks:
-            raise InvalidArgument("this snapshot is open already: call db.snapshot() for another one")
+            raise InvalidArgument("this snapshot is already open: call db.snapshot() for another one")
         deadline = _deadline(self._timeout)
         while not self._marks:
             with suppress(Conflict):  # a shard has split, and the client has learned the new layout
@@ -145,9 +145,7 @@ class Snapshot:
         try:
             return await self._on_layout(lambda layout, left: read(_past(layout, marks), left), self._timeout, _READ)
         except Compacted as error:
-            error.args = (
-                "the snapshot is older than the history of changes: take a new one, or keep a longer history",
-            )
+            error.args = ("the snapshot is older than the change history: take a new one, or keep a longer history",)
             raise
 
 

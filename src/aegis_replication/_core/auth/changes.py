@@ -56,6 +56,9 @@ class AccessChanges:
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Answer that the outcome of all pending changes is unknown."""
-        replies += [reply_with(caller, wire.UNKNOWN, "the leader stepped down first") for *_, caller in self.waiting]
+        replies += [
+            reply_with(caller, wire.UNKNOWN, "the leader stepped down before the request completed")
+            for *_, caller in self.waiting
+        ]
         self.waiting = []
         return []

@@ -156,7 +156,10 @@ def _check_owner(rights: Rights, owner: bytes) -> Denial | None:
     """Deny a request about the leases of another owner. The denial tells the client which owner to name."""
     if owner == rights.session_prefix:
         return None
-    why = f"the leases of user {rights.user} have the owner {rights.session_prefix.hex()}: only admins name another"
+    why = (
+        f"the leases of user {rights.user} have the owner {rights.session_prefix.hex()}: only an admin can specify "
+        "another owner"
+    )
     return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 

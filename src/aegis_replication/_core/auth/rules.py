@@ -164,24 +164,26 @@ def decode_access(body: bytes) -> AccessRequest:
     try:
         request = msgspec.msgpack.decode(body, type=AccessRequest)
     except UNDECODABLE as error:
-        raise InvalidArgument(f"not a request about users: {error}") from None
+        raise InvalidArgument(f"malformed user management request: {error}") from None
     if request.change is not None:
         check_change(request.change)
         if not request.id:
-            raise InvalidArgument("a change of users without an id: give each a random id other than 0")
+            raise InvalidArgument("a user management request has no id: give each request a random nonzero id")
     return request
 
 
 def check_change(change: AccessChange) -> None:
     """Raise InvalidArgument for a bad name, id or role. The error repeats none of them: one may be a token."""
     if not isinstance(change, RemoveAllUsers) and not _matches(_NAME, change.user):
-        raise InvalidArgument("not a user's name: give a letter or digit, then up to 63 of these or of _ . @ -")
+        raise InvalidArgument(
+            "invalid user name: use up to 64 letters, digits, '_', '.', '@' or '-', starting with a letter or digit"
+        )
     if isinstance(change, RevokeToken) and not _matches(_TOKEN_ID, change.id):
-        raise InvalidArgument("not a token's id: give the 12 characters that `aegis auth token list` prints")
+        raise InvalidArgument("invalid token id: give the 12 characters that `aegis auth token list` prints")
     roles = (change.role,) if isinstance(change, GrantRole | RevokeRole) else ()
     for role in change.account.roles if isinstance(change, AddUser) else roles:
         if role.level not in get_args(Level):
-            raise InvalidArgument("not a role: give 'read', 'write' or 'admin'")
+            raise InvalidArgument("invalid role: give 'read', 'write' or 'admin'")
         if len(role.prefix) > PREFIX_BYTES_MAX:
             raise LimitExceeded("a role's prefix", len(role.prefix), PREFIX_BYTES_MAX)
 
@@ -238,7 +240,7 @@ def change_rules(encoded: bytes, change: AccessChange, change_id: int) -> bytes:
     accounts = dict(rules.accounts)
     if isinstance(change, AddUser):
         if change.user in accounts:
-            raise ChangeRefused(f"user {change.user} exists already: grant it roles, or add a token")
+            raise ChangeRefused(f"user {change.user} already exists: grant it roles, or add a token")
         accounts[change.user] = change.account
     elif change.user not in accounts:
         raise ChangeRefused(f"there is no user {change.user}: see `aegis auth user list`")
@@ -275,11 +277,13 @@ def _check_accounts(accounts: dict[str, Account], *, is_first: bool) -> None:
     """Raise ChangeRefused if users share a token, or no admin of the whole cluster has one."""
     digests = [digest for account in accounts.values() for digest in account.digests]
     if len(set(digests)) < len(digests):
-        raise ChangeRefused("this token belongs to another user already: make a new one")
+        raise ChangeRefused("this token already belongs to another user: create a new one")
     if not any(CLUSTER_ADMIN in account.roles and account.digests for account in accounts.values()):
         raise ChangeRefused(
             "the first user needs a token and the role admin without a prefix: aegis auth user add NAME --role admin"
             if is_first
-            else "no admin of the cluster would have a token any more: add another admin or token first, or admit "
-            "everybody with `aegis auth disable`"
+            else (
+                "this change would leave no cluster admin with a token: add another admin or token first, or disable "
+                "authentication with `aegis auth disable`"
+            )
         )

@@ -24,18 +24,20 @@ def encode_export(pieces: list[Piece]) -> bytes:
 def decode_export(export: object) -> list[Piece]:
     """Return the pieces of an export. Raises UndecodableBytes or IncompatibleVersion."""
     if not isinstance(export, bytes) or not export.startswith(MAGIC):
-        raise UndecodableBytes("not an export of objects: give what `aegis crdt export` or export_crdts() has made")
+        raise UndecodableBytes(
+            "not an export of CRDT objects: give the output of `aegis crdt export` or export_crdts()"
+        )
     content = memoryview(export)[:-_CHECKSUM_BYTES]
     if crc32(content) != int.from_bytes(export[-_CHECKSUM_BYTES:], "little"):
-        raise UndecodableBytes("the export is damaged or cut off: take another copy of it")
+        raise UndecodableBytes("the export is damaged or truncated: use another copy")
     if not export.startswith(_HEAD):
-        raise IncompatibleVersion(f"the export has format {export[len(MAGIC)]}: import it with a later program")
+        raise IncompatibleVersion(f"the export has format {export[len(MAGIC)]}: import it with a newer version")
     try:
         pieces = msgspec.msgpack.decode(content[len(_HEAD) :], type=list[Piece])
     except UNDECODABLE as error:
-        raise UndecodableBytes(f"the export is malformed ({error}): make another one") from None
+        raise UndecodableBytes(f"the export is malformed ({error}): export again") from None
     if not pieces or pieces[-1].seen is None:
-        raise UndecodableBytes("the export is incomplete: make another one")
+        raise UndecodableBytes("the export is incomplete: export again")
     return pieces
 
 

@@ -89,7 +89,9 @@ def type_of(kind: Any) -> type[Replica]:
     if name == "BoundedCounter":
         raise InvalidCommand("a BoundedCounter can't be an object: keep a bounded number in a key, with cas()")
     if not isinstance(name, str) or name not in CHANGES:
-        raise InvalidCommand(f"this program has no objects of type {kind!r}: choose one of {', '.join(CHANGES)}")
+        raise InvalidCommand(
+            f"this version doesn't support objects of type {kind!r}: choose one of {', '.join(CHANGES)}"
+        )
     found = KINDS[name]
     assert issubclass(found, Replica), f"{name} is no replicated type"
     return found
@@ -98,7 +100,9 @@ def type_of(kind: Any) -> type[Replica]:
 def check_change(kind: str, method: str) -> None:
     """Raise InvalidCommand unless `method` changes objects of type `kind`."""
     if method not in CHANGES[kind]:
-        raise InvalidCommand(f"{method!r} is no change of {kind} in this program: call {', '.join(CHANGES[kind])}")
+        raise InvalidCommand(
+            f"{method!r} is not an update method of {kind} in this version: call {', '.join(CHANGES[kind])}"
+        )
 
 
 def is_query(kind: str, method: str) -> bool:
@@ -132,7 +136,7 @@ def decode_call(encoded: bytes) -> Call:
             {name: unpack(each, ARGUMENT_DEPTH_MAX) for name, each in named.items()},
         )
     except (*UNDECODABLE, ValueError, TypeError) as error:
-        raise InvalidCommand(f"not a call that this program can read: {error}") from None
+        raise InvalidCommand(f"this version can't decode the call: {error}") from None
     if len(path) > PATH_STEPS_MAX:
         raise LimitExceeded("the path into a map", len(path), PATH_STEPS_MAX, "steps")
     return call
@@ -199,7 +203,7 @@ def query(root: Replica, call: Call) -> Any:
     """Return the result of a method that reads. Raises InvalidArgument."""
     target = find(root, call.path)
     if not is_query(target.NAME, call.method):
-        raise InvalidCommand(f"{call.method!r} doesn't read {target.NAME} in this program: call value")
+        raise InvalidCommand(f"{call.method!r} is not a read method of {target.NAME} in this version: call value")
     return _invoke(target, QUERIES[call.method], call)
 
 
@@ -214,7 +218,7 @@ def find(target: Replica, path: Path) -> Replica:
 def _as_map(replica: Replica) -> ORMap:
     """Return `replica` as a map. Raises InvalidCommand if it is of another type."""
     if not isinstance(replica, ORMap):
-        raise InvalidCommand(f"{replica.NAME} holds no other objects: only ORMap has at()")
+        raise InvalidCommand(f"{replica.NAME} can't contain other objects: only ORMap has at()")
     return replica
 
 
@@ -224,4 +228,4 @@ def _invoke(target: Replica, attribute: str, call: Call) -> Any:
         found = getattr(type(target), attribute)
         return getattr(found, "fget", found)(target, *call.args, **call.kwargs)
     except (TypeError, AttributeError, OverflowError) as error:
-        raise InvalidCommand(f"{target.NAME}.{call.method} can't be called so: {error}") from None
+        raise InvalidCommand(f"invalid call of {target.NAME}.{call.method}: {error}") from None

@@ -192,7 +192,9 @@ def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied
                 continue
             part = Delta.from_bytes(encoded)
             if part.stable:
-                raise UndecodableBytes(f"garbage was collected in object {name!r} in a way unknown to this program")
+                raise UndecodableBytes(
+                    f"object {name!r} uses a form of garbage collection that this version doesn't support"
+                )
             if state is None:
                 type_of(part.kind)
                 state, size_bytes = part, 0

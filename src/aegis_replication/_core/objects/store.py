@@ -160,7 +160,7 @@ class ObjectStore:
             if self._is_size_stale(stored) or (stored.size_bytes > limits.object_bytes and stored.changed_bytes):
                 yield from self.measure(stored)
             if stored.size_bytes > limits.object_bytes:
-                what = f"object {name!r}, which takes only removals now,"
+                what = f"object {name!r}, which now accepts only removals,"
                 raise LimitExceeded(what, stored.size_bytes, limits.object_bytes)
         if "context" in call.kwargs:
             call = stored.localize(call, self.horizon)

@@ -32,7 +32,7 @@ def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
         is_long = type(value) is int and not -(2**63) <= value < 2**64  # as the sum in a counter may be
         return [_LONG, hex(value)] if is_long else value
     if not depth:
-        raise InvalidArgument("a value is nested too deeply, or holds itself: give a flatter one")
+        raise InvalidArgument("a value is nested too deeply, or contains itself: flatten it")
     tag, parts = _take_apart(value)
     return [tag, *[each if type(each) is str else pack(each, depth - 1) for each in parts]]
 

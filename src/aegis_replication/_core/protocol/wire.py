@@ -237,7 +237,7 @@ def encode_hello(hello: Hello) -> bytes:
 def decode_hello(kind: int, body: bytes) -> Hello:
     """Return the handshake in a packet of `kind`. Raises ProtocolError for anything else."""
     if kind != HELLO or not body.startswith(MAGIC):
-        raise ProtocolError("the first packet is not an aegis handshake: is this port the right one?")
+        raise ProtocolError("the first packet is not an aegis handshake: check the port")
     try:
         return _HELLO_DECODER.decode(memoryview(body)[len(MAGIC) :])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:  # also: no UTF-8; nested beyond all measure
@@ -310,8 +310,8 @@ def choose_version(mine: Hello, theirs: Hello) -> int:
     version = min(mine.highest, theirs.highest)
     if version < max(mine.lowest, theirs.lowest):
         raise ProtocolError(
-            f"protocol versions {theirs.lowest} to {theirs.highest} there, {mine.lowest} to {mine.highest} here: "
-            "upgrade the older side"
+            f"the remote side supports protocol versions {theirs.lowest} to {theirs.highest}, and this side "
+            f"{mine.lowest} to {mine.highest}: upgrade the older side"
         )
     return version
 
@@ -411,7 +411,7 @@ def _decode_append(body: bytes) -> tuple[GroupId, Message]:
         entry = decode_entry(body[offset:after], group=group)
         index += 1
         if entry.index != index or entry.term > term:
-            raise ProtocolError(f"entry {entry.id} where index {index} of at most term {term} must follow")
+            raise ProtocolError(f"got entry {entry.id}, expected index {index} with a term of at most {term}")
         entries.append(entry)
         offset = after
     if offset != len(body):
@@ -424,7 +424,7 @@ def _decode_install(body: bytes) -> tuple[GroupId, Message]:
     shape = Layout("<IQQQI")
     group, term, offset, total_bytes, meta_bytes = shape.unpack_from(body)
     if shape.size + meta_bytes > len(body):
-        raise ProtocolError(f"a snapshot's head of {meta_bytes} bytes ends past its packet")
+        raise ProtocolError(f"a snapshot header of {meta_bytes} bytes extends past the end of its packet")
     head = _META_DECODER.decode(memoryview(body)[shape.size : shape.size + meta_bytes])
     data = body[shape.size + meta_bytes :]
     if not data or offset + len(data) > total_bytes:
@@ -482,7 +482,7 @@ def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
     """
     decoder = _DECODERS.get(kind)
     if decoder is None:
-        raise ProtocolError(f"packet kind {kind} is not one that peers send")
+        raise ProtocolError(f"packet kind {kind} is not valid between peers")
     try:
         return decoder(body)
     except ProtocolError:
@@ -564,7 +564,7 @@ def decode_backup_read(body: bytes) -> tuple[EntryId, int]:
     except UNDECODABLE as error:
         raise ProtocolError(f"malformed request for a backup: {error}") from None
     if min(term, index, offset) < 0 or max(term, index, offset) >= 1 << 63:
-        raise ProtocolError(f"a backup of snapshot {term}:{index} from byte {offset}: no node has that")
+        raise ProtocolError(f"invalid backup request for snapshot {term}:{index} from byte {offset}")
     return EntryId(term, index), offset
 
 
@@ -579,9 +579,7 @@ def encode_reply(number: int, status: int, body: bytes) -> bytes:
 def decode_reply(packet: bytes) -> tuple[int, int, bytes]:
     """Return the request's number, the status and the msgpack body of a reply's packet, given without its length."""
     if len(packet) < 10 or packet[0] != REPLY:
-        raise ProtocolError(
-            f"a reply was expected, packet kind {packet[0] if packet else None} of {len(packet)} bytes came"
-        )
+        raise ProtocolError(f"expected a reply, got packet kind {packet[0] if packet else None} of {len(packet)} bytes")
     return int.from_bytes(packet[1:9], "little"), packet[9], packet[10:]
 
 

@@ -29,7 +29,7 @@ def configure_logging(stream: TextIO, level: LogLevel, log_format: LogFormat) ->
 
 
 def _dropped(count: int) -> logging.LogRecord:
-    text = "%d log lines were dropped: nobody read them, or their disk was full"
+    text = "%d log lines were dropped: the log reader was too slow, or the disk was full"
     return logging.LogRecord("aegis.node", logging.WARNING, __file__, 0, text, (count,), None)
 
 

@@ -42,7 +42,7 @@ def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -
     else:
         found = {
             "no leader": [shard.id for shard in overview.shards if shard.leader is None],
-            f"fewer than {overview.sharding.replication_factor} copies": list(overview.under_replicated),
+            f"fewer than {overview.sharding.replication_factor} replicas": list(overview.under_replicated),
         }
     return [f"shards with {what}: {', '.join(map(str, shards))}" for what, shards in found.items() if shards]
 

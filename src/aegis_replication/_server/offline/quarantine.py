@@ -48,7 +48,9 @@ def quarantine(
     with storage_errors(root):
         names = files.list(root)
         if IDENTITY_NAME not in names:
-            raise StorageError(f"{root} holds no identity: it isn't the data directory of a node, or was set aside")
+            raise StorageError(
+                f"{root} has no identity file: it isn't the data directory of a node, or was already quarantined"
+            )
         lock = take_lock(files, root)
         try:
             whose = _owner_of(files, root)

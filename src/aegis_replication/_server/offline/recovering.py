@@ -76,7 +76,10 @@ def read_survivor(
     """
     with Inspection(directory, files=files) as inspection:
         if inspection.identity.is_sharded:
-            raise ChangeRefused(f"{os.fspath(directory)} is of a sharded cluster: name only directories of one kind")
+            raise ChangeRefused(
+                f"{os.fspath(directory)} belongs to a sharded cluster: don't mix directories of sharded and unsharded "
+                "clusters"
+            )
         found = inspection.groups().get(group)
         whose = inspection.identity
     configuration = configuration_of(found) if found is not None else Configuration()
@@ -117,7 +120,7 @@ def recover_alone(
     """
     survivor = read_survivor(directory, group, files=files)
     if survivor.voters == (survivor.node,):
-        raise ChangeRefused(f"{survivor.node} is the only voter already: start it")
+        raise ChangeRefused(f"{survivor.node} is already the only voter: start it")
     storage = DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)
     try:
         found = storage.recover()[group]

@@ -103,17 +103,17 @@ def _plan(survivors: Survivors) -> ShardRecovery:
 def _check(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
     """Raise InvalidArgument or ChangeRefused if a recovery isn't needed, or would lose a shard unasked."""
     if wrong := sorted(set(abandon).difference(each.group for each in plan.groups[1:] if not each.keys)):
-        raise InvalidArgument(f"--abandon {wrong[0]}: a survivor holds that shard, or there is none: leave it out")
+        raise InvalidArgument(f"--abandon {wrong[0]}: that shard has a surviving replica or doesn't exist: omit it")
     if missing := [each for each in plan.groups if each.state == "missing" and each.group not in abandon]:
         named = ", ".join(f"shard {each.group} (was on {', '.join(each.lost)})" for each in missing)
         raise ChangeRefused(
             f"no survivor holds {named}. Nothing was changed: add the directory of one of those nodes, restore a "
-            f"backup, or give their keys up with --abandon {','.join(map(str, plan.shards('missing')))}"
+            f"backup, or discard their keys with --abandon {','.join(map(str, plan.shards('missing')))}"
         )
     if not plan.is_needed:
         raise ChangeRefused(
-            f"every group has a majority among {', '.join(plan.nodes)}. Nothing was changed: start them, and take "
-            "lost nodes out with `aegis node decommission`"
+            f"every group has a majority among {', '.join(plan.nodes)}. Nothing was changed: start them, and remove "
+            "lost nodes with `aegis node decommission`"
         )
 
 

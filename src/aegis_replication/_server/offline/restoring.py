@@ -77,9 +77,9 @@ def restore(
     with BackupReader(os.fspath(path), files=files) as backup:
         if cluster == backup.head.cluster and not same_cluster:
             raise WrongIdentity(
-                f"{backup.path} is from cluster {cluster}: nodes of it that are alive would take this one for theirs. "
-                "Give the new cluster another name, or say that the old one is gone for good (--same-cluster; "
-                "same_cluster=True in a program)"
+                f"{backup.path} is from cluster {cluster}, whose remaining nodes would mistake the new cluster for "
+                "their own. Give the new cluster another name, or confirm that the old one is permanently gone "
+                "(--same-cluster; same_cluster=True in Python)"
             )
         founders = _initial_voters(backup, name, nodes)
         backup.verify()  # before anything is made
@@ -118,9 +118,11 @@ def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | st
     """Return the initial voters of the new cluster, in order. Raises InvalidArgument."""
     names = sorted(map(node_id, several("nodes", nodes))) or [node]
     if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
-        raise InvalidArgument(f"nodes = {','.join(names)}: name up to {MEMBERS_MAX}, each once, {node} among them")
+        raise InvalidArgument(f"nodes = {','.join(names)}: give up to {MEMBERS_MAX} distinct names, including {node}")
     if len(names) > 1 and not backup.head.shards:
-        raise InvalidArgument(f"{backup.path} has no shards to divide: restore it on one node, and let the others join")
+        raise InvalidArgument(
+            f"{backup.path} has no shards to distribute: restore it on one node, and let the others join"
+        )
     return names
 
 
@@ -137,7 +139,9 @@ def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now
     machine.restore(backup.pieces())
     catalog = catalog_of(machine)
     if differing := catalog.placements.keys() ^ set(backup.shards):
-        raise StorageError(f"{backup.path}: its catalog and its parts differ in shard {min(differing)}: take another")
+        raise StorageError(
+            f"{backup.path}: its catalog and its snapshots disagree about shard {min(differing)}: use another backup"
+        )
     factor = min(catalog.sharding.replication_factor, len(founders))
     first: _Snapshots = {}
     for position, shard in enumerate(catalog.shards):
@@ -179,7 +183,7 @@ def _check_empty(files: Files, root: str) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise StorageError(f"{root}: {error.strerror}: name an empty directory") from None
+        raise StorageError(f"{root}: {error.strerror}: give an empty directory") from None
     if not names:
         return
     try:
@@ -189,10 +193,10 @@ def _check_empty(files: Files, root: str) -> None:
     if identity is not None:
         what = f"node {identity.node} of cluster {identity.cluster}"
         raise StorageError(
-            f"{root} holds the data of {what}: a backup is never restored over it. Name an empty directory; if its "
-            "data is no longer wanted, stop that node and move the directory away"
+            f"{root} holds the data of {what}, and a restore never overwrites data. Give an empty directory; if the "
+            "data is no longer needed, stop that node and move the directory away"
         )
     raise StorageError(
-        f"{root} is not empty ({', '.join(names[:4])}{', ...' if len(names) > 4 else ''}) and no node's data: perhaps "
-        "a restore did not end there. Remove it, or name an empty directory"
+        f"{root} is not empty ({', '.join(names[:4])}{', ...' if len(names) > 4 else ''}) and is not a data "
+        "directory; an earlier restore may have been interrupted. Remove it, or give an empty directory"
     )

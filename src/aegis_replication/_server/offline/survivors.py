@@ -73,7 +73,9 @@ class Survivors:
         self.members = self.configuration(CATALOG_GROUP)
         self.catalog = catalog_of(self.replay(CATALOG_GROUP))
         if not self.catalog.revision:
-            raise ChangeRefused("none of these nodes knows any shard: name other survivors, or begin a new cluster")
+            raise ChangeRefused(
+                "none of these nodes has a record of any shard: give other survivors, or bootstrap a new cluster"
+            )
         self.states = ShardStates(self.catalog, filter(self.holders, self.catalog.placements), self.replay)
 
     def holders(self, group: GroupId) -> list[Directory]:
@@ -141,22 +143,24 @@ class Survivors:
 def _check_together(directories: Sequence[Directory]) -> None:
     """Raise InvalidArgument or ChangeRefused unless the directories are of different members of one cluster."""
     if len(clusters := sorted({each.identity.cluster for each in directories})) > 1:
-        raise InvalidArgument(f"directories of several clusters: {', '.join(clusters)}")
+        raise InvalidArgument(f"the directories belong to different clusters: {', '.join(clusters)}")
     nodes: dict[NodeId, str] = {}
     origins: dict[int, str] = {}
     for each in directories:
         node = each.identity.node
         if not each.identity.is_sharded:
-            raise InvalidArgument(f"{each.path} is of a cluster without shards, and the others aren't: leave it out")
+            raise InvalidArgument(
+                f"{each.path} belongs to a cluster without shards, unlike the other directories: omit it"
+            )
         if each.last(CATALOG_GROUP) == NOTHING:
-            raise ChangeRefused(f"{each.path}: node {node} was never a member, and holds no data: leave it out")
+            raise ChangeRefused(f"{each.path}: node {node} was never a member, and holds no data: omit it")
         if node in nodes:
-            raise InvalidArgument(f"{nodes[node]} and {each.path} are both of node {node}: name one of them")
+            raise InvalidArgument(f"{nodes[node]} and {each.path} both belong to node {node}: give only one of them")
         nodes[node] = each.path
         if (origin := each.groups[CATALOG_GROUP].hard_state.origin) and not each.is_half_recovered:
             origins[origin] = each.path
     if len(origins) > 1:
         raise ChangeRefused(
-            f"{' and '.join(origins.values())} are from clusters that were begun apart, or one is from before a "
-            "recovery: name only directories that have run together"
+            f"{' and '.join(origins.values())} belong to separately bootstrapped clusters, or one predates a "
+            "recovery: give only directories of the same cluster"
         )

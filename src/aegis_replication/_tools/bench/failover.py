@@ -162,9 +162,7 @@ class _Stream:
                 answered = await self._answered
                 await asyncio.gather(*probes)
         except TimeoutError:
-            raise Unavailable(
-                f"no write was acknowledged for {WRITE_SECONDS:.0f} s after the leader was gone"
-            ) from None
+            raise Unavailable(f"no write was acknowledged for {WRITE_SECONDS:.0f} s after the leader failed") from None
         finally:
             self._since = float("inf")
             for probe in probes:
@@ -261,7 +259,7 @@ class _Rounds:
         if found := await wait_until(leaders, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
             term, name = max(found)
             return name, term
-        raise Unavailable(f"no node leads after {CATCH_UP_SECONDS:.0f} s")
+        raise Unavailable(f"no leader after {CATCH_UP_SECONDS:.0f} s")
 
     async def _wait_caught_up(self) -> tuple[NodeId, int]:
         """Wait until all nodes follow one leader and have applied what was committed at the beginning."""

@@ -103,7 +103,7 @@ def _switch_lease_on(address: str, tls: Tls | None) -> None:
             time.sleep(0.1)
             status, answer = connection.ask(wire.ADMIN, body)
         if status != wire.OK:
-            raise AegisError(f"leases can't be switched on: status {status}: {answer}")
+            raise AegisError(f"leases can't be enabled: status {status}: {answer}")
     time.sleep(0.5)  # a few heartbeats
 
 
@@ -113,23 +113,30 @@ def _validate(bench: KvBench) -> None:
             "clients, pipeline and seconds must be above zero: try --clients 64 --pipeline 1 --seconds 10"
         )
     if bench.value_bytes < 8:
-        raise ConfigError(f"value_bytes = {bench.value_bytes}: must be 8 or more (the value names its write); try 256")
+        raise ConfigError(
+            f"value_bytes = {bench.value_bytes}: must be 8 or more (each value identifies its write); try 256"
+        )
     if bench.pipeline > 1000:
         raise ConfigError(f"pipeline = {bench.pipeline}: a session's window is 1,024 commands; try 16")
     if not (0 <= bench.idle_connections <= 2000 and 0 <= bench.slow_connections <= 1000):
         raise ConfigError("--idle-connections must be 0 to 2000, --slow-connections 0 to 1000: try 500 and 100")
     if bench.tls and not bench.local and not bench.client_tls:
-        raise ConfigError("--tls with endpoints: name a certificate of that cluster with --tls-cert")
+        raise ConfigError(
+            "--tls can't be combined with --endpoints: give a certificate of that cluster with --tls-cert"
+        )
     if bench.client_tls and bench.local:
-        raise ConfigError("--tls-cert is for --endpoints: say --tls, and local nodes get certificates of their own")
+        raise ConfigError("--tls-cert requires --endpoints: for local nodes, use --tls, which generates certificates")
     if bench.lease and not bench.local:
-        raise ConfigError("lease with endpoints: switch it on there first, with `aegis cluster lease on`")
+        raise ConfigError(
+            "--lease can't be combined with --endpoints: enable lease reads on that cluster with `aegis cluster lease "
+            "on`"
+        )
     if bench.shards is not None and not bench.local:
         raise ConfigError(
-            "shards with endpoints: that cluster is loaded with the shards that it has; leave --shards out"
+            "--shards can't be combined with --endpoints, because that cluster already has its shards: omit --shards"
         )
     if not bench.local and not bench.endpoints:
-        raise ConfigError("neither local nodes nor endpoints: try --local 3")
+        raise ConfigError("neither local nodes nor endpoints were given: try --local 3")
 
 
 def measure(
@@ -144,7 +151,7 @@ def measure(
     filesystem = before["disk"]["filesystem"]
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
         raise ConfigError(
-            f"the data directory is on {filesystem}, which is not durable: name one on a disk with --data"
+            f"the data directory is on {filesystem}, which is not durable: give a directory on a disk with --data"
         )
     plan = LoadPlan(
         leaders=leaders,

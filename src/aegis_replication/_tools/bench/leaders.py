@@ -85,7 +85,7 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
     routes = _ask_routes(addresses[min(addresses)], tls, login) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
         whose = " of some shards" if addresses else ""
-        raise ConfigError(f"no leader{whose} among {', '.join(groups)}: name the endpoints of all nodes")
+        raise ConfigError(f"no leader{whose} among {', '.join(groups)}: give the endpoints of all nodes")
     return Leaders(
         {shard.id: addresses[shard.id] for shard in routes.shards},
         routes.strategy,

@@ -190,7 +190,7 @@ class Load:
                 connection.send(wire.COMMAND, prefix + commands.encode_open(client.session), group=shard.id)
             for connection in connections:
                 if (status := connection.reply()[0]) != wire.OK:
-                    raise SystemExit(f"{address} opens no session (status {status}): is it the leader?")
+                    raise SystemExit(f"{address} didn't open a session (status {status}): is it the leader?")
 
     def _until(self, until: float) -> None:
         wait, clock, links = self.poll.poll, time.perf_counter, self.links
@@ -275,7 +275,7 @@ class Load:
 
     def _note_error(self, status: int, body: bytes) -> None:
         if status == wire.OUTDATED:
-            raise SystemExit("a shard has split, which this load can't follow: run it again, or with --api")
+            raise SystemExit("a shard has split, which the load generator doesn't support: run it again, or with --api")
         if not self.result.errors:
             self.result.first_error = f"status {status}: {msgspec.msgpack.decode(body)}"
         self.result.errors += 1

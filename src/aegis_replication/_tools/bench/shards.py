@@ -17,7 +17,7 @@ def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> 
     if not 1 <= (bench.shards or 0) <= SHARDS_MAX:
         raise ConfigError(f"--groups {bench.shards}: give 1 to {SHARDS_MAX}")
     if bench.local < 1 or not 0 < bench.seconds <= 3600 or not 0 <= bench.warmup_seconds <= 3600:
-        raise ConfigError("--local must be 1 or more, and times at most an hour: try --local 3 --seconds 10")
+        raise ConfigError("--local must be 1 or more, and durations at most an hour: try --local 3 --seconds 10")
     began = time.monotonic()
     with local_cluster(bench, say) as cluster:
         start_s = time.monotonic() - began

@@ -42,9 +42,7 @@ def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
     if shards is None:
         return None
     if not 1 <= shards <= SHARDS_MAX:
-        raise InvalidArgument(
-            f"--shards {shards}: give 1 to {SHARDS_MAX}, or leave it out for a cluster without shards"
-        )
+        raise InvalidArgument(f"--shards {shards}: give 1 to {SHARDS_MAX}, or omit it for a cluster without shards")
     return Sharding(shard_count=shards, replication_factor=min(nodes, Sharding().replication_factor))
 
 
@@ -352,10 +350,10 @@ class LocalProcesses:
         While less than a majority of the nodes runs, nobody can lead: it returns None as soon as the node answers then.
         Raises Unavailable, with the end of the node's log, if the node ends or that takes too long.
         """
-        node, said = self.nodes[name], "gave no answer"
+        node, said = self.nodes[name], "didn't respond"
         for _ in _until(timeout):
             if not node.is_running:
-                raise self.with_log_tails(Unavailable(f"{name} has ended"), name)
+                raise self.with_log_tails(Unavailable(f"{name} has exited"), name)
             answer = self.status([name])[name]
             if answer is None:
                 continue
@@ -363,7 +361,7 @@ class LocalProcesses:
             running = sum(each.is_running for each in self.nodes.values())
             if leader is not None or 2 * running <= len(self.nodes):
                 return leader
-            said = "answers, and follows no leader"
+            said = "responds, but follows no leader"
         raise self.with_log_tails(Unavailable(f"{name} {said} after {timeout:.0f} s"), name)
 
     def wait_caught_up(self, *, timeout: float = 60.0) -> None:
@@ -397,7 +395,7 @@ class LocalProcesses:
             running = {name for name, node in self.nodes.items() if node.is_running}
             if overview and overview.is_at_rest and running == {row.node for row in overview.nodes if row.is_answering}:
                 return overview
-        raise self.with_log_tails(Unavailable(f"the shards aren't at rest after {timeout:.0f} s"), *self.nodes)
+        raise self.with_log_tails(Unavailable(f"the shards haven't converged after {timeout:.0f} s"), *self.nodes)
 
     def with_log_tails(self, error: AegisError, *names: NodeId) -> AegisError:
         """Return `error` with a note for each of the last lines in the logs of the nodes `names`."""
@@ -433,7 +431,7 @@ class LocalProcesses:
 
 def _lagging(answers: Mapping[NodeId, Mapping[str, Any] | None]) -> Iterator[str]:
     """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
-    yield from (f"{name} gives no answer" for name, answer in answers.items() if answer is None)
+    yield from (f"{name} doesn't respond" for name, answer in answers.items() if answer is None)
     replicas = [(name, *each) for name, answer in answers.items() if answer for each in answer["groups"].items()]
     ends = dict(sorted((group, replica["last_index"]) for _, group, replica in replicas if replica["role"] == "leader"))
     for name, group, replica in replicas:

@@ -149,7 +149,7 @@ async def test_a_client_that_changes_its_node_sees_what_it_saw_or_is_told(lab, d
 async def test_a_quorum_read_shows_a_quorum_write_and_all_names_who_is_missing(lab, db):
     lab.isolate("c")
     await db.crdt(*COUNTER).increment(consistency="quorum")
-    with pytest.raises(errors.NotEverywhere, match="the change stands") as written:
+    with pytest.raises(errors.NotEverywhere, match="the update was applied") as written:
         await db.crdt(*COUNTER).increment(consistency="all", timeout=1.5)
     async with lab.client() as other:
         far = other.crdt(*COUNTER, node="c", consistency="quorum")
@@ -217,7 +217,7 @@ async def test_an_object_that_is_too_large_takes_only_removals(lab, db):
     cart = db.crdt(*SET)
     await cart.update(["a" * 600, "b" * 600])
 
-    with pytest.raises(errors.LimitExceeded, match="takes only removals"):
+    with pytest.raises(errors.LimitExceeded, match="accepts only removals"):
         await cart.add("refused")
     await cart.remove("a" * 600)
     await cart.add("taken")

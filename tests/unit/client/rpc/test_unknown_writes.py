@@ -69,7 +69,7 @@ def test_settling_guesses_nothing_without_session_or_client():
 
             with pytest.raises(OutcomeUnknown, match="forgotten"):
                 await error.settle()
-            with pytest.raises(OutcomeUnknown, match="can't be settled"):
+            with pytest.raises(OutcomeUnknown, match="the outcome can't be determined"):
                 await copy.copy(error).settle()
 
     run(main())

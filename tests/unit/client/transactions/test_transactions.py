@@ -379,7 +379,7 @@ async def test_misuse_is_named_before_anything_is_sent(aegis_cluster: LocalClust
         await large.put(str(number), b"v" * 2**20)
     with pytest.raises(LimitExceeded, match="a transaction has 3,145,"):
         await large.commit()
-    with pytest.raises(InvalidArgument, match="put it into a list"):
+    with pytest.raises(InvalidArgument, match="wrap it in a list"):
         await db.transaction().get_many("abc")
     with pytest.raises(InvalidArgument, match="nothing to compare with"):
         await db.transaction().cas("a", "2")

@@ -41,13 +41,13 @@ def test_the_bytes_of_rules_never_change() -> None:
     [
         (b"", AddUser("a", Account((Role("admin", b"a"),), (DIGEST,))), "first user"),
         (b"", AddUser("a", Account((CLUSTER_ADMIN,))), "first user"),
-        (RULES, access.RemoveUser("root"), "no admin"),
-        (RULES, access.RevokeRole("root", CLUSTER_ADMIN), "no admin"),
-        (RULES, access.RevokeToken("root", access.token_id(DIGEST)), "no admin"),
+        (RULES, access.RemoveUser("root"), "no cluster admin"),
+        (RULES, access.RevokeRole("root", CLUSTER_ADMIN), "no cluster admin"),
+        (RULES, access.RevokeToken("root", access.token_id(DIGEST)), "no cluster admin"),
         (RULES, access.RevokeToken("root", "0" * 12), "has no token"),
         (RULES, access.RevokeRole("root", Role("read")), "has no role"),
         (RULES, access.RemoveUser("toor"), "no user toor"),
-        (RULES, ADD_ROOT, "exists already"),
+        (RULES, ADD_ROOT, "already exists"),
         (RULES, AddUser("twin", Account((), (DIGEST,))), "another user"),
         (RULES, AddUser("big", Account((Role("read", bytes(1024)),) * 128)), "the limit is"),
     ],
@@ -141,7 +141,7 @@ def test_only_so_many_addresses_are_remembered() -> None:
 
 
 def test_a_change_without_an_id_is_refused_since_the_next_would_pass_for_its_copy() -> None:
-    with pytest.raises(InvalidArgument, match="random id"):
+    with pytest.raises(InvalidArgument, match="random nonzero id"):
         access.decode_access(msgspec.msgpack.encode([["remove user", "shop"]]))
 
 

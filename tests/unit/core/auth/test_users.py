@@ -167,7 +167,7 @@ async def test_a_read_that_waits_at_a_lagging_node_gets_nothing_written_after_it
         await asyncio.sleep(1)
 
         assert statuses == {0: wire.OK, 1: wire.DROPPED}
-        assert f"remove user shop: done, but not yet on {late}" in caplog.text
+        assert f"remove user shop: committed, but not yet applied on {late}" in caplog.text
 
 
 @story

@@ -40,7 +40,7 @@ async def test_a_deleted_object_is_empty_unlisted_and_frees_its_name(lab, db):
     await asyncio.sleep(2)
     assert copies(lab, ("cart", "ORSet")) == [None] * 3
     assert await anext(watch) == set()
-    with pytest.raises(InvalidCommand, match="inside of a map"):
+    with pytest.raises(InvalidCommand, match="nested in a map"):
         await db.crdt("map", "ORMap").at("key", "Text").delete_object()
 
 

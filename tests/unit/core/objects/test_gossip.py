@@ -200,7 +200,7 @@ def test_a_change_of_a_newer_program_is_named_and_left_out(delta):
     lab.hosts["a"].receive("b", wire.encode_message(OWN_GROUP, wire.Gossip(body)))
     lab.run(100)
 
-    assert "from b; if that runs a later program, upgrade" in lab.objects("a").warning
+    assert "from b; if that node runs a newer version, upgrade" in lab.objects("a").warning
     assert (lab.objects("a").store.seen, lab.objects("a").store.objects) == ({}, {})
 
 

@@ -237,7 +237,7 @@ async def test_a_split_that_the_catalog_has_not_noted_is_named_in_the_error(clus
 
 @story
 async def test_an_operator_splits_in_the_middle_or_is_told_why_not(cluster, db):
-    with pytest.raises(ChangeRefused, match="shard 2 has no middle"):
+    with pytest.raises(ChangeRefused, match="shard 2 has no midpoint"):
         await Cluster(db).split(2)
     await add(db, *LETTERS)
 

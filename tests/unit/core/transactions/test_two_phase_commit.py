@@ -137,7 +137,7 @@ async def test_level_one_waits_for_no_lock_and_level_all_for_every_shard(cluster
 async def test_a_bad_batch_is_named_and_leaves_no_lock(cluster, db):
     with pytest.raises(InvalidCommand, match="can't have a limit"):
         await db.write_batch([DeleteRange(b"", None, 5)])
-    with pytest.raises(InvalidCommand, match="no condition or operation"):
+    with pytest.raises(InvalidCommand, match="not a condition or an operation"):
         await db.write_batch(["put"])
     for size in (2**20 + 1, 2**22):
         with pytest.raises(LimitExceeded):

@@ -70,7 +70,7 @@ async def test_what_rotted_on_the_leaders_disk_is_saved_and_carried_anew(tmp_pat
         if times == 1:
             await database.backup(tmp_path / "made.backup")
         else:
-            with pytest.raises(StorageError, match="what n1 saved was damaged twice"):
+            with pytest.raises(StorageError, match="the snapshot from n1 was damaged in two attempts"):
                 await database.backup(tmp_path / "made.backup")
 
     assert [path.name for path in tmp_path.iterdir()] == (["made.backup"] if times == 1 else [])
@@ -180,7 +180,7 @@ def test_nothing_is_restored_over_live_data(made, tmp_path):
     founded(made, directory)
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
-    with pytest.raises(StorageError, match=r"node m1 of cluster new.*never restored over it"):
+    with pytest.raises(StorageError, match=r"node m1 of cluster new.*a restore never overwrites data"):
         founded(made, directory)
 
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
@@ -238,7 +238,7 @@ def test_a_restore_that_did_not_end_is_never_started_as_an_empty_node(made, tmp_
 
     with pytest.raises(StorageError, match="no identity"):
         asyncio.run(open_database(tmp_path / "m1", node_id="m1", cluster="new").start())
-    with pytest.raises(StorageError, match="did not end there"):
+    with pytest.raises(StorageError, match="restore may have been interrupted"):
         founded(made, tmp_path / "m1")
 
 

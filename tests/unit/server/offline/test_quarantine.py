@@ -78,5 +78,5 @@ def test_a_running_node_and_what_is_no_data_directory_are_refused() -> None:
     running.close()
     quarantine(PATH, "D", is_to_change=True, files=disk)
 
-    with pytest.raises(StorageError, match="holds no identity"):
+    with pytest.raises(StorageError, match="has no identity file"):
         quarantine(PATH, "D", is_to_change=True, files=disk)

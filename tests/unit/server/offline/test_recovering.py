@@ -200,7 +200,7 @@ def test_a_running_node_is_left_alone(root):
 def test_a_lone_voter_needs_no_recovery(root):
     recovered(root / "n1")
 
-    with pytest.raises(ChangeRefused, match="only voter already: start it"):
+    with pytest.raises(ChangeRefused, match="already the only voter: start it"):
         recovered(root / "n1")
 
 

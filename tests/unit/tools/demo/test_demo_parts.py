@@ -303,12 +303,12 @@ def test_a_started_node_is_waited_for_until_it_answers_and_follows(no_pause, tmp
 def test_a_started_node_that_does_not_come_is_told_with_the_end_of_its_log(no_pause, tmp_path):
     (tmp_path / "n1.log").write_text("aegis: the disk failed\n")
 
-    with pytest.raises(Unavailable, match="n1 has ended") as caught:
+    with pytest.raises(Unavailable, match="n1 has exited") as caught:
         StartedNodes(tmp_path, running=["n2", "n3"]).wait_answering("n1")
     assert caught.value.__notes__ == ["the log of n1 ends with:", "  aegis: the disk failed"]
-    with pytest.raises(Unavailable, match="n1 gave no answer after 30 s"):
+    with pytest.raises(Unavailable, match="n1 didn't respond after 30 s"):
         StartedNodes(tmp_path, None, None, None).wait_answering("n1")
-    with pytest.raises(Unavailable, match="n1 answers, and follows no leader after 30 s"):
+    with pytest.raises(Unavailable, match="n1 responds, but follows no leader after 30 s"):
         StartedNodes(tmp_path, *[following(None)] * 3).wait_answering("n1")
 
 

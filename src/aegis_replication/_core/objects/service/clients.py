@@ -167,7 +167,7 @@ class Clients:
         """Apply an update unless it is a duplicate, and return the outcome recorded for its sequence number."""
         session = self._sessions.get(update.session)
         if session is None:
-            return wire.SESSION_EXPIRED, f"node {self._home.node} was restarted, or has forgotten the session"
+            return wire.SESSION_EXPIRED, f"node {self._home.node} was restarted, or the session has expired"
         self._sessions.move_to_end(update.session)
         for sequence in range(session.floor, min(update.floor, session.floor + WINDOW)):
             session.refusals.pop(sequence, None)
@@ -218,23 +218,23 @@ class Clients:
     def _check_member(self) -> None:
         """Raise Unavailable unless this node is a member: else it gets neither changes nor the rules for users."""
         if self._home.node not in self._home.raft.configuration.members:
-            raise Unavailable(f"node {self._home.node} is no member of the cluster: ask another node")
+            raise Unavailable(f"node {self._home.node} is not a member of the cluster: use another node")
 
     def _check_writable(self) -> None:
         """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
         home = self._home
         if home.full:
-            raise DiskFull(f"node {home.node} takes no updates: {home.full}")
+            raise DiskFull(f"node {home.node} doesn't accept updates: {home.full}")
         if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self._departure():
-            raise Unavailable(f"node {home.node} takes no updates: {why}. Ask another node")
+            raise Unavailable(f"node {home.node} doesn't accept updates: {why}. Use another node")
 
     def _check_current(self, request: Update | Query) -> None:
         """Raise NodeBehind if the client has seen or made changes of the object that this node lacks."""
         self._check_member()
         if request.needs and not covers(self._store.seen, request.needs):
             raise NodeBehind(
-                f"node {self._home.node} doesn't have all that this client has seen or written of {request.name!r} "
-                "yet: try again, or make a new client to go on without it"
+                f"node {self._home.node} hasn't received all updates of {request.name!r} that this client has seen or "
+                "made: try again, or create a new client to continue without them"
             )
 
     def _check_wait(self, request: Wait) -> None:
@@ -244,7 +244,7 @@ class Clients:
             check_name(request.name)
             methods.type_of(request.kind)
         if not self._waits.has_room_for(request):
-            raise Overloaded(f"too many requests wait for objects at node {self._home.node}: send fewer at a time")
+            raise Overloaded(f"too many object requests are pending on node {self._home.node}: send fewer at a time")
 
 
 def _decode(event: Requested) -> Changing | Reading:
@@ -252,7 +252,9 @@ def _decode(event: Requested) -> Changing | Reading:
     try:
         request: Changing | Reading = _DECODERS[event.kind].decode(event.body)
     except (*UNDECODABLE, KeyError) as error:
-        raise InvalidCommand(f"not a request about objects that this program knows ({error}): upgrade it") from None
+        raise InvalidCommand(
+            f"this node's version doesn't support the object request ({error}): upgrade the node"
+        ) from None
     return request
 
 

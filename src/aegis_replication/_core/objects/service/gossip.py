@@ -340,4 +340,6 @@ class Gossip:
     def _refuse(self, source: NodeId, peer: Peer, error: Exception) -> None:
         """Leave out what a peer has sent, and fetch nothing from it for a while."""
         peer.paused_until_ms = peer.heard_ms + _UNREADABLE_PAUSE_MS
-        self._warn(f"can't take changes of objects from {source}; if that runs a later program, upgrade: {error}")
+        self._warn(
+            f"can't apply object updates from {source}; if that node runs a newer version, upgrade this one: {error}"
+        )

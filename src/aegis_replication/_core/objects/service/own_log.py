@@ -189,7 +189,7 @@ class OwnLog:
             yield from self._replay(found, 0 if self.damage else saved)
         except (*UNDECODABLE, InvalidArgument) as error:
             raise IncompatibleVersion(
-                f"the objects of node {self._node} were written by a later program ({error}): start that one"
+                f"the objects of node {self._node} were written by a newer version ({error}): run that version"
             ) from None
         if self.damage or found.damaged:  # a snapshot is due: the log recycles no segment with a damaged entry
             self._logged_bytes = self._store.limits.snapshot_log_bytes + self._snapshot_bytes

@@ -87,7 +87,7 @@ class ObjectService:
         if damage := self.log.damage:
             if self._home.raft.configuration.members <= {self._home.node}:
                 raise damage
-            self._warn(f"{damage.what}: fetches objects from its peers; changes that only this node had may be lost")
+            self._warn(f"{damage.what}: fetching objects from peers; changes that only this node had may be lost")
         self.is_loading = False
 
     def handle(self, event: Event, effects: Effects) -> None:
@@ -96,7 +96,7 @@ class ObjectService:
         match event:
             case Requested():
                 if not self._queue(self._clients.on_request(event), event.body):
-                    why = f"too many requests about objects wait at node {home.node}: send fewer at a time"
+                    why = f"too many object requests are pending on node {home.node}: send fewer at a time"
                     effects.replies.append(reply_with((event.connection, event.number), wire.OVERLOADED, why))
             case Received(source, _, wire.Gossip(body)):
                 self._queue(self.gossip.on_message(source, body, home.now_ms, has_capacity=not home.full), body)

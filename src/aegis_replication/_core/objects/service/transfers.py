@@ -90,8 +90,9 @@ class Transfers:
                 horizon = metadata if isinstance(metadata, Horizon) else horizon
         if piece.seen is not None and store.horizon.conflicts(store.seen, horizon, piece.seen):
             raise InvalidArgument(
-                "the export and this cluster diverged before a garbage collection, so a merge could bring back deleted "
-                "data or count twice. Nothing was imported: import it into a new cluster, and copy the values you need"
+                "the export and this cluster diverged before a garbage collection, so a merge could restore deleted "
+                "data or count updates twice. Nothing was imported: import it into a new cluster, and copy the values "
+                "you need"
             )
         return horizon
 
@@ -104,11 +105,11 @@ class Transfers:
         """Return a transfer; position 0 begins one. Raises Unavailable or Overloaded."""
         if id not in self._open:
             if position:
-                raise Unavailable("the node was restarted meanwhile, or has waited too long: begin again")
+                raise Unavailable("the node was restarted, or the transfer timed out: start the transfer again")
             if len(self._open) >= TRANSFERS_MAX:
                 self._open = {other: each for other, each in self._open.items() if not each.is_over}
             if len(self._open) >= TRANSFERS_MAX:
-                raise Overloaded(f"{TRANSFERS_MAX} exports and imports are under way at this node: try again later")
+                raise Overloaded(f"{TRANSFERS_MAX} exports and imports are in progress on this node: try again later")
             self._open[id] = _Transfer()
         self._open[id].asked_ms = now_ms
         return self._open[id]
