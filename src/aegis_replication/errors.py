@@ -34,7 +34,7 @@ def cure_of(error: OSError) -> str:
 
 
 class AegisError(Exception):
-    """The base of all errors that this package raises on purpose."""
+    """The base class of all errors that this package raises."""
 
     def __str__(self) -> str:
         return readable(super().__str__())
@@ -63,7 +63,7 @@ class ConfigError(AegisError, ValueError):
 
 
 class LimitExceeded(InvalidArgument):
-    """A key, value, batch or request is larger than its limit. Nothing was done: send less at a time."""
+    """A key, value, batch or request exceeds its size limit. The call had no effect."""
 
     def __init__(self, what: str, size: int, limit: int, unit: str = "bytes") -> None:
         super().__init__(f"{what} has {size:,} {unit}, the limit is {limit:,}: send less at a time")
@@ -194,7 +194,7 @@ class WouldLoseQuorum(ChangeRefused):
 
 
 class LearnerLags(ChangeRefused):
-    """The learner is too far behind to become a voter. Wait, or see why it doesn't catch up."""
+    """The learner is too far behind to become a voter. Wait, or find out why it doesn't catch up."""
 
 
 class UnknownMember(ChangeRefused):
@@ -338,7 +338,7 @@ class WrongIdentity(StorageError):
 
 
 class IncompatibleVersion(AegisError):
-    """A file or a node has a format version that this program doesn't know. The message names both versions."""
+    """A file or a node has a format version that this release doesn't support. The message names both versions."""
 
 
 class NodeFailed(AegisError):
@@ -398,11 +398,11 @@ class EmptyPlacement(PlacementError):
 
 
 class UnknownNode(PlacementError):
-    """The placement has no node of this name. The message lists some that it has."""
+    """The placement has no node with this name. The message lists some of its nodes."""
 
 
 class DuplicateNode(PlacementError):
-    """The placement has a node of this name already."""
+    """The placement already has a node with this name."""
 
 
 class InvalidNode(PlacementError):
@@ -426,7 +426,7 @@ class NotSupported(PlacementError):
 
 
 class SpreadNotMet(PlacementError):
-    """Replicas can't be spread as strictly as asked. `unmet` says what is missing."""
+    """Replicas can't be spread as strictly as requested. `unmet` lists the unsatisfied constraints."""
 
     def __init__(self, unmet: tuple[Any, ...]) -> None:
         super().__init__("; ".join(str(each) for each in unmet))
@@ -469,7 +469,7 @@ class NoPartition(PartitionError):
 
 
 class MissingColumn(PartitionError):
-    """A row lacks a column of its partition key, or has None or another type there."""
+    """A row lacks a column of its partition key, or that column is None or has the wrong type."""
 
 
 # --- clocks and replicated data types -------------------------------------------------------------------------------
@@ -491,7 +491,7 @@ class UndecodableBytes(InvalidArgument):
 
 
 class UnencodableValue(InvalidArgument):
-    """A value can't be encoded as bytes or JSON, or would come back changed. `path` says where in the data it is."""
+    """A value can't be encoded as bytes or JSON, or would not round-trip. `path` is its location in the data."""
 
     def __init__(self, path: str, carrier: str, reason: str) -> None:
         super().__init__(f"{path} can't be encoded as {carrier}: {reason}")

@@ -47,7 +47,7 @@ class MembersChanged(NodeEvent, frozen=True, gc=False):
 
 
 class SnapshotMade(NodeEvent, frozen=True, gc=False):
-    """This node has written a snapshot of its state up to entry `index` to disk. The log before may be deleted."""
+    """This node has written a snapshot of its state up to entry `index`. Earlier log entries may be deleted."""
 
     group: GroupId
     term: Term
@@ -56,7 +56,7 @@ class SnapshotMade(NodeEvent, frozen=True, gc=False):
 
 
 class SnapshotInstalled(NodeEvent, frozen=True, gc=False):
-    """This node was too far behind for the log, and got a snapshot: the state of the node `source` at entry `index`."""
+    """This node was too far behind the leader's log, and installed the snapshot of node `source` at entry `index`."""
 
     group: GroupId
     term: Term

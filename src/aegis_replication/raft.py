@@ -88,7 +88,7 @@ class RaftNode:
         if node.is_leader:
             done = await node.propose(Inventory.reserve, "sku", 3)
 
-    `storage` is a directory, a Storage, or None for memory. Peers given as ids are found in this program, by the name
+    `storage` is a directory, a Storage, or None for memory. Peers given as ids are found in this process, by the name
     `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP, or with
     `transport="grpc"` over gRPC. Without `state_machine` the node replicates keys and values.
 
@@ -175,7 +175,7 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, as far as it knows."""
+        """Whether this node considers itself the leader."""
         return self._member.is_running and self.node.is_leader
 
     @property

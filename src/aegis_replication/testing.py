@@ -53,7 +53,7 @@ if find_spec("pytest_asyncio") is not None:
 
     @async_fixture(name="aegis_cluster")
     async def started_cluster(request: pytest.FixtureRequest) -> AsyncIterator[Any]:
-        """A LocalCluster of three nodes with a leader. `@pytest.mark.aegis(5, seed=1)` gives it other arguments."""
+        """A LocalCluster of three nodes with a leader. Use `@pytest.mark.aegis(5, seed=1)` to pass other arguments."""
         from aegis_replication._server.local import (
             LocalCluster,  # imported late, since every run of pytest loads this module
         )
@@ -74,7 +74,7 @@ else:
 
 @pytest.fixture
 def aegis_cluster_sync(request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A LocalCluster of aegis_replication.sync, for tests without `await`. The marker is that of `aegis_cluster`."""
+    """A LocalCluster of aegis_replication.sync, for synchronous tests. It takes the same marker as `aegis_cluster`."""
     from aegis_replication.sync import LocalCluster
 
     args, options = _options(request)

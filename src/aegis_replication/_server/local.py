@@ -81,62 +81,62 @@ def open(
     value_bytes: int | None = None,
     **raft: Unpack[RaftOptions],
 ) -> "Database":
-    """Return a database inside this program: a node, and the client that is connected to it.
+    """Return an embedded database: a node that runs in this process, and a client that is connected to it.
 
         async with aegis.open("data") as db:
             await db.put("greeting", "hello")
 
-    Without `path` it lives in memory, for as long as the block. With `path`, everything acknowledged is on disk in that
-    directory, and there again at the next start. Only one process at a time can use a directory.
+    Without `path`, the data is kept in memory until the block ends. With `path`, every acknowledged write is durable in
+    that directory and is recovered at the next start. Only one process at a time can use a directory.
 
     `config` is the configuration file of `aegis node start`, or the result of `load_config`. It supplies all omitted
-    arguments, including `path`. Its settings for logging and the event loop are left to your program.
+    arguments, including `path`. Its settings for logging and the event loop are ignored.
 
-    Alone, the node needs no ports. To make it one of several:
+    A single node needs no ports. To run it as part of a cluster:
 
-    * `node_id`: the node's name in its cluster, "n1" by default; a number becomes text.
-    * `peers`: all nodes of the cluster, this one included, each with the "host:port" where the others connect, such as
-      `{"n1": "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and
-      are asked for the data should the directory ever be missing. For nodes of one program a list of names is enough.
-    * `listen`: the "host:port" where clients from elsewhere connect. Needed if `peers` have addresses.
-    * `cluster`: the cluster's name. Nodes and clients of another one are refused. The default is the name in the
+    * `node_id`: the node's name in its cluster, "n1" by default; a number is converted to text.
+    * `peers`: all nodes of the cluster, this one included, each with its "host:port" for peers, such as `{"n1":
+      "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and are
+      contacted if the directory is ever lost. For nodes in one process, a list of names is enough.
+    * `listen`: the "host:port" for remote clients. Required if `peers` have addresses.
+    * `cluster`: the cluster's name. Nodes and clients of other clusters are rejected. The default is the name in the
       directory or that of the cluster at `join`, and "aegis" for a new cluster.
     * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node is a member.
     * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
       `replace_node`). `peers` needs only this node's own address then.
-    * `transport`: "grpc" for peers and clients over HTTP/2; with "both", clients may speak TCP too.
+    * `transport`: "grpc" for peers and clients over HTTP/2; with "both", TCP clients are also accepted.
     * `tls`: the node's certificate, as `Tls("certs/n1.crt")`, for all its ports and connections.
-    * `token`: make the calls as this user. Without it they are an admin's; then, in a cluster with users, only `tls`
-      admits them at the nodes of other programs.
-    * `insecure=True`: allow addresses beyond this machine, although TLS isn't required.
-    * `peer_listen`: where this node listens for the others, if not at its own address in `peers`.
-    * `advertise`, `peer_advertise`: the "host:port" where clients and the other nodes reach this node, if that isn't
-      where it listens, as behind the ports of a container.
+    * `token`: make the calls as this user. Without it, calls have admin rights; if the cluster has users, nodes in
+      other processes then accept them only with `tls`.
+    * `insecure=True`: allow non-loopback addresses without requiring TLS.
+    * `peer_listen`: the listen address for peers, if it differs from this node's address in `peers`.
+    * `advertise`, `peer_advertise`: the "host:port" advertised to clients and to peers, if it differs from the listen
+      address, for example in a container.
 
     To spread the keys of a new cluster over many Raft groups:
 
-    * `shards`: how many, or `Sharding(...)` with all settings; the same on all initial voters, and on a node that
-      `joins`. With a number, each shard has three replicas, or one on each node while there are fewer. At later starts
-      the directory decides.
-    * `host`, `zone`: the node's location; the replicas of a shard are spread over both. `host` is this machine's
-      name unless given.
+    * `shards`: the number of shards, or `Sharding(...)` with all settings; the same on all initial voters, and on a
+      node that `joins`. With a number, each shard has three replicas, or one on each node while there are fewer. On
+      later starts, the settings in the directory apply.
+    * `host`, `zone`: the node's location; the replicas of a shard are spread over both. `host` is this machine's name
+      unless given.
 
     For every node:
 
-    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
+    * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
+      all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
-    * `own_thread=True`: run the node on an event loop in a thread of its own. Otherwise work that blocks yours for
-      longer than an election timeout (150 ms) makes another node the leader.
+    * `own_thread=True`: run the node on an event loop in a separate thread. Otherwise, blocking your loop for longer
+      than an election timeout (150 ms) triggers an election.
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
     * `consistency_level`, `value_bytes`: this node's default level and value size limit. Without them, it follows the
       cluster's (see `cluster_settings`).
     * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
-    Raises ConfigError for settings that can't work; starting the database raises StorageError if the directory can't be
-    used.
+    Raises ConfigError for invalid settings; starting the database raises StorageError if the directory can't be used.
     """
     member = embedded_node(
         path,
@@ -172,14 +172,14 @@ async def restore(
     nodes: Iterable[int | str] = (),
     same_cluster: bool = False,
 ) -> Restored:
-    """Make a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
+    """Create a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
 
         await aegis.restore("orders.backup", "restored", cluster="orders-2")
         async with aegis.open("restored") as db:
             print(await db.count())
 
-    The directory is the first node of a new cluster, which other nodes can join. Open it with the same
-    `node_id` as here. The name must be new, because nodes of the old cluster would take this one for theirs. If they
+    The directory is the first node of a new cluster, which other nodes can join. Open it with the same `node_id` as
+    here. The name must be new, because nodes of the old cluster would mistake the new cluster for their own. If they
     are gone permanently, `same_cluster=True` allows the old name.
 
     The shards of a backup can be spread over several initial voters: make the same call for each of `nodes`, and open
@@ -203,10 +203,10 @@ async def restore(
 
 
 class Database(Client):
-    """A node inside this program, and the client that is connected to it. `open` makes one.
+    """An embedded node and the client that is connected to it. Create one with `open`.
 
-    It has all calls of Client. If the node stops by itself, for instance because its disk failed, all calls raise
-    NodeFailed at once, and so does the end of `async with`.
+    A Database has all methods of Client. If the node fails, for example after a disk error, all calls raise NodeFailed
+    immediately, and so does leaving the `async with` block.
     """
 
     def __init__(
@@ -232,39 +232,39 @@ class Database(Client):
 
     @property
     def node(self) -> Node:
-        """The node itself, such as for `db.node.is_leader`. With own_thread, only read from it."""
+        """The embedded node, as in `db.node.is_leader`. With `own_thread`, treat it as read-only."""
         return self._member.node
 
     @property
     def http_address(self) -> str:
-        """The "host:port" where probes and Prometheus find the node's pages; "" unless `http` was given."""
+        """The "host:port" of the node's HTTP port for probes and metrics; "" unless `http` was given."""
         port = self._member.http_port
         return "" if port is None else port.address
 
     def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
-        """Return the events of the node from now on: values of aegis_replication.events.
+        """Return an iterator over the node's future events, which are defined in aegis_replication.events.
 
             async for event in db.events():
                 if isinstance(event, LeadershipGained):
                     print("leads in term", event.term)
 
-        If more than `buffer` events wait to be read, the oldest are dropped, and EventsMissed says how many. Leaders,
+        If more than `buffer` events are unread, the oldest are dropped, and EventsMissed says how many. Leaders,
         members and snapshots of single shards are reported only with `shards=True`. Raises ConfigError before the first
         start.
         """
         return self.node.events(buffer=buffer, shards=shards)
 
     async def wait_failed(self) -> NodeFailed | None:
-        """Wait until the node ends; return the error if it failed, or None if the database was closed."""
+        """Wait until the node stops. Return the error if it failed, or None if the database was closed."""
         if self._loop is None:
             raise _not_started()
         return await asyncio.shield(self._ended)
 
     async def start(self) -> Self:
-        """Start the node, and return the database; `async with` does this.
+        """Start the node and return the database. Entering the `async with` block calls this method.
 
-        Raises StorageError if the directory can't be used, and ConfigError for settings that can't work or a database
-        that runs already or was closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
+        Raises StorageError if the directory can't be used, and ConfigError if the settings are invalid or the database
+        is already running or closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
         """
         async with self._lifecycle.held():
             if self._is_closed:
@@ -327,9 +327,10 @@ class Database(Client):
             self._ended.set_result(error)
 
     async def close(self) -> None:
-        """Close the client and stop the node; `async with` does this. Everything acknowledged is on the node's disk.
+        """Close the client and stop the node. Leaving the `async with` block calls this method.
 
-        A cancellation takes effect after the directory and the ports are released.
+        All acknowledged writes are on the node's disk. A cancellation takes effect after the directory and the ports
+        are released.
         """
         self._is_closed = True
         await self._lifecycle.finish(self._shut_down)
@@ -379,7 +380,7 @@ def _copy(error: NodeFailed) -> NodeFailed:
 
 
 class LocalCluster:
-    """A cluster of real nodes inside this program, for tests and notebooks.
+    """A cluster of real nodes in this process, for tests and notebooks.
 
         async with aegis.LocalCluster(3) as cluster:
             db = cluster.client()
@@ -390,16 +391,17 @@ class LocalCluster:
     The nodes are called n1, n2 and so on, and are connected in memory. When the block begins, they have a leader.
 
     * `size`: 1 to 9 nodes that bootstrap the cluster; `add_node` starts more.
-    * `directory`: keep the nodes' data on disk below it. Without it, their disks are in memory, and survive `stop` and
-      `kill`.
-    * `machines`: StateMachine classes to run beside the keys, for `instance` and `machine`; the same on all nodes.
+    * `directory`: keep the nodes' data on disk in this directory. Without it, their disks are in memory, and survive
+      `stop` and `kill`.
+    * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
+      all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
-    * `shards`: spread the keys over so many Raft groups, or as `Sharding(...)` says. The nodes are placed on the hosts
+    * `shards`: spread the keys over this many Raft groups, or pass `Sharding(...)`. The nodes are placed on the hosts
       h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
     * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
     * `store`: "disk" keeps the keys and values in RocksDB, as in `open`. It needs `directory`.
-    * `seed`: draw the same election timeouts each time.
+    * `seed`: the random seed of the election timeouts.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
 
@@ -494,7 +496,7 @@ class LocalCluster:
     def client(self, *, timeout: float | None = None, token: str = "") -> Client:
         """Return a new client of this cluster. It is closed with the cluster, unless you close it earlier.
 
-        With `token` it acts as that user; without one it may do everything.
+        With `token`, the client acts as that user. Without one, it has full access.
         """
 
         async def forget() -> None:
@@ -513,7 +515,7 @@ class LocalCluster:
 
     @property
     def nodes(self) -> dict[NodeId, Node]:
-        """The nodes that run now, by name."""
+        """The running nodes, by name."""
         return {name: member.node for name, member in self._members.items() if member.is_running}
 
     @property
@@ -525,7 +527,7 @@ class LocalCluster:
     async def wait_leader(self, *, timeout: float | None = None) -> NodeId:
         """Wait until a majority follows a leader, and return the leader's name.
 
-        Raises Unavailable, with the reason, after `timeout` seconds; without one, after the cluster's own.
+        Raises Unavailable, with the reason, after `timeout` seconds, which defaults to the cluster's timeout.
         """
         try:
             async with asyncio.timeout(self.timeout if timeout is None else timeout):
@@ -566,11 +568,11 @@ class LocalCluster:
             raise Unavailable(f"not all shards have a leader after {seconds:g} s: see the log 'aegis.node'") from None
 
     async def add_node(self) -> NodeId:
-        """Start one more node, and return its name when it is a member. Shards move to it afterwards, by themselves.
+        """Start one more node, and return its name when it is a member. Shards then move to it automatically.
 
             name = await cluster.add_node()  # "n4"
 
-        Raises what `Client.add_node` raises.
+        Raises the same errors as `Client.add_node`.
         """
         async with self.client() as db:
             members = await db.members()
@@ -582,7 +584,7 @@ class LocalCluster:
     # --- faults ---
 
     async def start(self, node: NodeId) -> Node:
-        """Start a node that was stopped or killed, with the data that it had, and return it."""
+        """Restart a stopped or killed node with its existing data, and return it."""
         member = self._member(node)
         member.checks_peers = len(self._members) == len(self._initial_voters)
         started = await member.start()
@@ -606,7 +608,7 @@ class LocalCluster:
             self._changed.set()
 
     async def kill(self, node: NodeId) -> None:
-        """End a node at once, as `kill -9` does. Everything acknowledged is on its disk."""
+        """Stop a node immediately, as `kill -9` does. All acknowledged writes remain on its disk."""
         try:
             await self._member(node).kill()
         finally:

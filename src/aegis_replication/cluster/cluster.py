@@ -46,7 +46,7 @@ class Cluster(ClusterShards):
     # --- inspection ---
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
-        """Return every member, by name. Without a leader, return those that the answering nodes know of."""
+        """Return all members, by name. If there is no leader, return the members that the reachable nodes know of."""
         return _with_states(*await asyncio.gather(self._nodes(), self._overview()))
 
     async def _nodes(self) -> tuple[NodeInfo, ...]:
@@ -178,7 +178,7 @@ class Cluster(ClusterShards):
         return await self._find(node, members)
 
     async def remove(self, node: NodeId, *, timeout: float | None = None) -> None:
-        """Remove `node` from the members; stop it afterwards. Raises UnknownMember if it is no member."""
+        """Remove `node` from the cluster. Stop it afterwards. Raises UnknownMember if it is not a member."""
         _require(await self.client.members(timeout=timeout), node)
         await self.client.remove_node(node, timeout=timeout)
 
@@ -206,8 +206,8 @@ class Cluster(ClusterShards):
         """Transfer all leaderships away from `node` before you stop it. Return the cluster's leader.
 
         In a sharded cluster the node keeps its replicas, and leads none of them until `resume`, also after a restart.
-        `wait` and `on_progress` are about its shards, as in `decommission`. Raises UnknownMember, or ChangeRefused if
-        no other node can lead.
+        `wait` and `on_progress` apply to its shards, as in `decommission`. Raises UnknownMember, or ChangeRefused if no
+        other node can lead.
         """
         members = await self.client.members(timeout=timeout)
         _require(members, node)

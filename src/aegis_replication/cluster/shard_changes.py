@@ -10,7 +10,7 @@ from aegis_replication._core.protocol.management import MoveRow, ShardOverview, 
 
 
 class ShardChange(msgspec.Struct, frozen=True):
-    """A shard has begun or finished a move, was split off, has too few copies, or has enough again."""
+    """An event: a shard has started or finished a move, was split off, is under-replicated, or has recovered."""
 
     kind: Literal["moving", "moved", "split_off", "under_replicated", "replicated"]
     shard: GroupId

@@ -52,7 +52,7 @@ class ClusterShards:
     client: Client
 
     async def shards(self, *, timeout: float | None = None) -> ShardOverview:
-        """Return the shards with their copies, leaders and sizes, the nodes' states, and the moves."""
+        """Return the shards with their replicas, leaders and sizes, the states of the nodes, and the moves."""
         return await self.client.manage(Describe(), timeout=timeout)
 
     async def decommission(
@@ -121,9 +121,9 @@ class ClusterShards:
         on_progress: OnOverview | None = None,
         timeout: float | None = None,
     ) -> ShardOverview:
-        """Split `shard` in two. The new shard begins at the key `at`, or else in the middle of the shard's bytes.
+        """Split `shard` in two. The new shard starts at the key `at`, by default the midpoint of its data.
 
-        Raises InvalidCommand if `at` is outside the shard, and ChangeRefused if the shard has no middle: it is empty,
+        Raises InvalidCommand if `at` is outside the shard, and ChangeRefused if the shard has no midpoint: it is empty,
         or holds one key or one hash tag.
         """
         shard, key = whole("shard", shard), None if at is None else text_key(at)
@@ -162,7 +162,7 @@ class ClusterShards:
     async def wait_at_rest(
         self, *, on_progress: OnOverview | None = None, timeout: float | None = None
     ) -> ShardOverview:
-        """Wait until nothing moves or is planned, and each node answers or counts as lost; return the overview."""
+        """Wait until no move is in progress or planned and each node is reachable or lost, and return the overview."""
         return await self._submit(Describe(), _is_at_rest, on_progress, timeout)
 
     async def set_policy(

@@ -11,7 +11,7 @@ from aegis_replication.shard.planning import NodeState
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits and intervals of a Cluster. They change nothing on its nodes."""
+    """The limits and intervals of a Cluster object. They don't affect the nodes."""
 
     max_nodes: int = 100  # `add` refuses more
     heartbeat_interval: float = 1.0  # polling interval of `changes`, in seconds
@@ -54,7 +54,7 @@ class NodeHealth(msgspec.Struct, frozen=True):
 
     @property
     def is_healthy(self) -> bool:
-        """Whether nothing is wrong with the node."""
+        """Whether the node has no problems."""
         return not self.lacks
 
 
@@ -85,7 +85,7 @@ class ClusterStats(msgspec.Struct, frozen=True):
 
     @property
     def has_quorum(self) -> bool:
-        """Whether a majority of voters has a leader, so that the cluster takes writes."""
+        """Whether a majority of voters follows a leader, so that the cluster accepts writes."""
         return self.state is not ClusterState.NO_QUORUM
 
 

@@ -45,7 +45,7 @@ class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Peer(msgspec.Struct, frozen=True, gc=False):
-    """Another voter: its id, and where its peers connect."""
+    """The id and the peer address of an initial voter."""
 
     id: NodeId
     address: str
@@ -196,7 +196,7 @@ RaftSection: Final[Any] = msgspec.defstruct(
 
 
 class ShardingSection(_Section, frozen=True):
-    """[sharding]: how data is spread. Any of its keys makes a new cluster a sharded one."""
+    """[sharding]: how data is distributed. Setting any of its keys makes a new cluster sharded."""
 
     strategy: Annotated[
         Literal["hash", "range"],

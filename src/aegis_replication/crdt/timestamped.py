@@ -32,7 +32,7 @@ class TimestampedReplica(Replica):
 
     @classmethod
     def from_bytes(cls, encoded: bytes, actor: str | int | None = None, *, clock: Clock | None = None) -> Self:
-        """Return a replica with the encoded state. Unless it is that actor's latest state, `actor` must be new."""
+        """Return a replica with the encoded state. `actor` must be a new id unless this is its latest state."""
         replica = super().from_bytes(encoded, actor)
         replica._clock = _checked(clock)
         return replica

@@ -15,7 +15,7 @@ class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Which state a snapshot holds: all up to and including entry `index`, and the configuration in force there."""
+    """The metadata of a snapshot: the last entry that it covers, and the configuration in effect at that entry."""
 
     term: Term
     index: LogIndex
@@ -25,14 +25,14 @@ class SnapshotMeta(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def id(self) -> EntryId:
-        """The last entry that the snapshot stands for."""
+        """The id of the last entry that the snapshot covers."""
         return EntryId(self.term, self.index)
 
 
 class LogWrite(msgspec.Struct, frozen=True):
-    """One group's share of one flush, to be written in this order: snapshot point, hard state, entries.
+    """One group's part of a flush, written in this order: snapshot point, hard state, entries.
 
-    An entry at or below the last one written replaces it and everything after it.
+    An entry whose index was already written replaces that entry and all later ones.
     """
 
     group: GroupId

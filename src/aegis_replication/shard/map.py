@@ -17,12 +17,12 @@ from aegis_replication.partition.ranges import PartitionRange, checked_ranges
 from aegis_replication.partition.slots import hash_tag
 
 Strategy: TypeAlias = Literal["hash", "range"]
-"""How keys are spread: "hash" evenly, by a hash of each key; "range" in their own order, neighbours together."""
+"""How keys are distributed: "hash" spreads them evenly by a hash of each key; "range" keeps them in key order."""
 
 STRATEGIES: Final[tuple[str, ...]] = get_args(Strategy)
 
 SPLIT_KEY_BYTES_MAX: Final = 1_024
-"""How long the key may be at which a shard begins. Every copy of the map holds it."""
+"""The maximum length of the key at which a shard starts. Every copy of the map stores that key."""
 
 _DIGEST_BYTES: Final = 8
 _digest: Final = HASH_FUNCTIONS["xxh3_64"].digest  # tokens are in stored data: it never changes
@@ -47,12 +47,12 @@ class Route(msgspec.Struct, frozen=True, gc=False):
 
 
 class ShardMap:
-    """All shards of a cluster at one time. Never changes: `with_newer` returns a changed copy."""
+    """An immutable map of all shards of a cluster at one time. `with_newer` returns an updated copy."""
 
     __slots__ = ("_by_id", "_starts", "shards", "strategy")
 
     def __init__(self, strategy: Strategy, shards: Iterable[Shard]) -> None:
-        """Raises InvalidBoundary unless the shards cover each token exactly once."""
+        """Create a map. Raises InvalidBoundary unless the shards cover each token exactly once."""
         if strategy not in STRATEGIES:
             raise InvalidArgument(f"strategy = {strategy!r}: give one of {', '.join(map(repr, STRATEGIES))}")
         self.strategy: Strategy = strategy
@@ -77,16 +77,16 @@ class ShardMap:
         return self._by_id[shard]
 
     def get(self, shard: GroupId) -> Shard | None:
-        """The shard with this id, or None."""
+        """Return the shard with this id, or None."""
         return self._by_id.get(shard)
 
     # --- which shard ---
 
     def token(self, key: str | bytes) -> bytes:
-        """Return the key's place in the order of all tokens.
+        """Return the key's token, which determines its position in the token space.
 
-        With "hash", keys with the same text between { and } stand together: `{user7}/name` and `{user7}/mail` are in
-        one shard, so that one transaction may change both.
+        With "hash", keys with the same hash tag (the text between { and }) are colocated: `{user7}/name` and
+        `{user7}/mail` are always in the same shard.
         """
         return token_of(self.strategy, key if type(key) is bytes else key_bytes(key))
 
@@ -96,21 +96,21 @@ class ShardMap:
         return self.shards[bisect_right(self._starts, token) - 1]
 
     def shards_within(self, earlier: Shard) -> tuple[Shard, ...]:
-        """Return the shards into which a shard of an earlier map has split; only itself if it hasn't."""
+        """Return the shards that a shard of an earlier map has split into, or only that shard if it hasn't split."""
         after = len(self.shards) if earlier.end is None else bisect_left(self._starts, earlier.end)
         return self.shards[bisect_left(self._starts, earlier.start) : after]
 
     def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
-        """Whether one split or more can have made `shard` out of `ancestor`."""
+        """Return whether `shard` can result from one or more splits of `ancestor`."""
         new = self[shard]
         return new.generation > 1 and any(
             old.id == ancestor and old.generation > 1 and old.id < new.id and old.start < new.start for old in self
         )
 
     def shards_for_range(self, start: str | bytes = b"", end: str | bytes | None = None) -> tuple[Shard, ...]:
-        """Return the shards that may hold keys from `start` up to, not including, `end`, in the order of their tokens.
+        """Return the shards that may hold keys from `start` (inclusive) to `end` (exclusive), in token order.
 
-        An `end` of None stands for the end of all keys. With "hash" these are all shards.
+        If `end` is None, the range has no upper bound. With "hash", all shards are returned.
         """
         low, high = key_bytes(start), None if end is None else key_bytes(end)
         if high is not None and low >= high:
@@ -140,10 +140,10 @@ class ShardMap:
     # --- newer maps ---
 
     def with_newer(self, shards: Iterable[Shard]) -> "ShardMap":
-        """Return a map in which these shards take the place of older ones with the same id.
+        """Return a map in which these shards replace older shards with the same ids.
 
-        A shard whose generation is lower than the one known here is left out. Raises InvalidBoundary if the result
-        wouldn't cover each token exactly once: ask for the whole map then.
+        A shard is ignored if its generation is lower than the known one. Raises InvalidBoundary if the result wouldn't
+        cover each token exactly once; fetch the whole map in that case.
         """
         known = dict(self._by_id)
         for shard in shards:

@@ -18,7 +18,7 @@ from aegis_replication.partition.ranges import even_ranges
 from aegis_replication.shard.map import Shard, ShardMap, Strategy
 
 NodeState: TypeAlias = Literal["up", "draining", "leaving", "lost"]
-""""draining": leads nothing, and keeps its replicas. "leaving" and "lost": its replicas are to be elsewhere."""
+"""The state of a node. "draining": keeps its replicas but leads none. "leaving", "lost": its replicas move away."""
 
 _STATES: Final[tuple[str, ...]] = get_args(NodeState)
 
@@ -37,7 +37,7 @@ class Site(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 def crowding(voters: Iterable[NodeId], sites: Mapping[NodeId, Site]) -> tuple[int, int]:
-    """Return how many pairs of `voters` share a host, and how many share a zone. Less is safer."""
+    """Return the number of pairs of `voters` that share a host, and that share a zone. Lower is safer."""
     hosts = zones = 0
     for one, other in combinations([sites.get(node) or Site() for node in voters], 2):
         hosts += one.host == other.host != ""
@@ -46,7 +46,7 @@ def crowding(voters: Iterable[NodeId], sites: Mapping[NodeId, Site]) -> tuple[in
 
 
 class Move(msgspec.Struct, frozen=True, gc=False):
-    """One step of a plan: the nodes that should hold a shard from now on, the wanted leader first, and why."""
+    """One step of a plan: the new nodes of a shard, with the preferred leader first, and the reason for the move."""
 
     shard: GroupId
     voters: tuple[NodeId, ...]
@@ -58,8 +58,8 @@ def place(
 ) -> ShardMap:
     """Return the map of a new cluster: `shard_count` shards, each on `factor` nodes, spread evenly.
 
-    With "range" there is no telling yet where keys will be, so that all of them begin in one shard. Raises
-    InvalidArgument when there are fewer nodes than `factor`, and for a node that is named twice.
+    With "range", the distribution of the keys is not yet known, so the map has a single shard. Raises InvalidArgument
+    if there are fewer nodes than `factor`, or if a node is listed twice.
     """
     names = sorted(several("nodes", nodes))
     if twice := [name for name, count in Counter(names).items() if count > 1]:
@@ -87,16 +87,16 @@ def plan(
     balance: bool = True,
     avoid: Collection[NodeId] = (),
 ) -> list[Move]:
-    """Return the moves after which each shard has `factor` replicas, and nodes hold and lead as many as each other.
+    """Return the moves that give each shard `factor` replicas and balance replicas and leaders over the nodes.
 
-    Surplus replicas are dropped first. Then come missing ones, nodes that are lost or leave, balance, and leaders. A
-    move drops, adds or exchanges one replica, or names another leader, so that a shard never loses its majority. Carry
-    them out in order, one at a time for each shard, and plan again when nodes have changed.
+    The plan first drops surplus replicas, then adds missing ones, evacuates lost and leaving nodes, balances replicas,
+    and balances leaders. A move drops, adds or exchanges one replica, or changes the leader, so a shard never loses its
+    majority. Apply the moves in order, one at a time for each shard, and plan again when the nodes change.
 
-    With `sites`, the replicas of a shard are spread over hosts, then over zones; that counts for more than balance.
-    Without `balance`, nothing moves for balance alone. A node in `avoid` gets a replica only if no other node can.
+    With `sites`, the replicas of a shard are spread over hosts, then over zones, which takes precedence over balance.
+    If `balance` is false, no move is made only for balance. A node in `avoid` gets a replica only if no other node can.
 
-    Raises InvalidArgument when there are fewer nodes than `factor` that may hold replicas, and for an unknown state.
+    Raises InvalidArgument if fewer than `factor` nodes can hold replicas, or if a state is unknown.
     """
     if not isinstance(nodes, Mapping):
         raise InvalidArgument(f"nodes = {nodes!r}: give a dict of names and states, such as {{'n1': 'up'}}")

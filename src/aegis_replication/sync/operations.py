@@ -43,12 +43,12 @@ class MembersClient:
         return self
 
     def members(self, *, timeout: float | None = None) -> MemberList:
-        """Return the members as the leader sees them: their roles, addresses, and how much of the log each has.
+        """Return the members as the leader sees them: their roles, addresses and replication progress.
 
             for row in (db.members()).members:
                 print(row.node, row.role, row.lag_entries)
 
-        Raises Unavailable or DeadlineExceeded when no leader answers.
+        Raises Unavailable or DeadlineExceeded if no leader responds.
         """
         return self._thread.call(self._inner.members(timeout=timeout))
 
@@ -91,7 +91,7 @@ class MembersClient:
         return self._thread.call(self._inner.promote(node, joint=joint, timeout=timeout))
 
     def demote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
-        """Make a voter a learner, which gets all data and has no vote; return the members. `joint`: see `promote`."""
+        """Demote a voter to a learner, which replicates but doesn't vote, and return the members. See `promote`."""
         return self._thread.call(self._inner.demote(node, joint=joint, timeout=timeout))
 
     def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
@@ -120,12 +120,12 @@ class MembersClient:
         on_progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> MemberList:
-        """Replace the voter `old` by the node `new`, and return the members when that is done.
+        """Replace the voter `old` with the node `new`, and return the members once the change is complete.
 
             db.replace_node("n3", "n4", "10.0.0.4:7481")
 
-        `new` first copies the log; then both change places in one joint change, so that there are never fewer voters
-        than before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
+        `new` first copies the log; then one joint change swaps the two nodes, so that there are never fewer voters than
+        before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
         return self._thread.call(
             self._inner.replace_node(old, new, address, wait=wait, on_progress=on_progress, timeout=timeout)
@@ -140,7 +140,7 @@ class MembersClient:
         return self._thread.call(self._inner.transfer_leader(target, timeout=timeout))
 
     def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
-        """Switch leases on or off for the whole cluster, and return the members; their `lease_ms` is 0 when off.
+        """Turn lease reads on or off for the cluster, and return the members, whose `lease_ms` is 0 if they are off.
 
         With leases the leader serves reads without contacting the other nodes. Such reads are linearizable only while
         every node's clock rate is accurate to within 10%.
@@ -156,7 +156,7 @@ class MembersClient:
     ) -> ClusterSettings:
         """Change the given settings for the whole cluster, and return all settings. Without arguments, only read them.
 
-        * `consistency_level`: the level of calls that name none.
+        * `consistency_level`: the default consistency level of calls.
         * `value_bytes`: the size limit of new values, 1 KiB to 8 MiB. Stored values stay readable.
 
         A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and
@@ -212,7 +212,7 @@ class UsersClient(MembersClient):
         return self._thread.call(self._inner.add_user(name, role, prefix=prefix, token=token, timeout=timeout))
 
     def remove_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a user. Neither its tokens nor a certificate with its name are admitted any more."""
+        """Remove a user. The user's tokens and certificates are rejected from then on."""
         self._thread.call(self._inner.remove_user(name, timeout=timeout))
 
     def add_token(self, user: str, *, timeout: float | None = None) -> str:

@@ -77,12 +77,12 @@ class MembersClient:
         self._router, self.timeout = router, seconds_of(timeout)
 
     async def members(self, *, timeout: float | None = None) -> MemberList:
-        """Return the members as the leader sees them: their roles, addresses, and how much of the log each has.
+        """Return the members as the leader sees them: their roles, addresses and replication progress.
 
             for row in (await db.members()).members:
                 print(row.node, row.role, row.lag_entries)
 
-        Raises Unavailable or DeadlineExceeded when no leader answers.
+        Raises Unavailable or DeadlineExceeded if no leader responds.
         """
         return decode_members(await self._administer(Members(), self._deadline(timeout)))
 
@@ -127,7 +127,7 @@ class MembersClient:
         return await self._change(Promote(node), joint, timeout)
 
     async def demote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
-        """Make a voter a learner, which gets all data and has no vote; return the members. `joint`: see `promote`."""
+        """Demote a voter to a learner, which replicates but doesn't vote, and return the members. See `promote`."""
         return await self._change(Demote(node), joint, timeout)
 
     async def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
@@ -159,12 +159,12 @@ class MembersClient:
         on_progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> MemberList:
-        """Replace the voter `old` by the node `new`, and return the members when that is done.
+        """Replace the voter `old` with the node `new`, and return the members once the change is complete.
 
             await db.replace_node("n3", "n4", "10.0.0.4:7481")
 
-        `new` first copies the log; then both change places in one joint change, so that there are never fewer voters
-        than before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
+        `new` first copies the log; then one joint change swaps the two nodes, so that there are never fewer voters than
+        before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
         deadline = self._deadline(timeout)
         _check_address(address, new)
@@ -185,7 +185,7 @@ class MembersClient:
         return decode_members(await self._administer(Members(), deadline)).leader
 
     async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
-        """Switch leases on or off for the whole cluster, and return the members; their `lease_ms` is 0 when off.
+        """Turn lease reads on or off for the cluster, and return the members, whose `lease_ms` is 0 if they are off.
 
         With leases the leader serves reads without contacting the other nodes. Such reads are linearizable only while
         every node's clock rate is accurate to within 10%.
@@ -203,7 +203,7 @@ class MembersClient:
     ) -> ClusterSettings:
         """Change the given settings for the whole cluster, and return all settings. Without arguments, only read them.
 
-        * `consistency_level`: the level of calls that name none.
+        * `consistency_level`: the default consistency level of calls.
         * `value_bytes`: the size limit of new values, 1 KiB to 8 MiB. Stored values stay readable.
 
         A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and

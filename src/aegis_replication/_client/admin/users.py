@@ -73,7 +73,7 @@ class UsersClient(MembersClient):
         return secret
 
     async def remove_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a user. Neither its tokens nor a certificate with its name are admitted any more."""
+        """Remove a user. The user's tokens and certificates are rejected from then on."""
         await self._ask_access(rules.RemoveUser(name), self._deadline(timeout))
 
     async def add_token(self, user: str, *, timeout: float | None = None) -> str:

@@ -36,8 +36,8 @@ class Snapshot:
         async with db.snapshot(prefix="account/") as view:
             total = sum([int(item.value) async for item in view.scan()])
 
-    All reads show the moment at which the block was entered, in all shards, while writers continue. Once the history
-    of changes no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
+    All reads show the moment at which the block was entered, in all shards, while writers continue. Once the change
+    history no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
     InvalidArgument, and omitted bounds default to those of that range.
     """
 

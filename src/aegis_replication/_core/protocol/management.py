@@ -32,7 +32,7 @@ class Describe(_Request, frozen=True, tag="describe"):
 
 
 class SetNodeState(_Request, frozen=True, tag="node"):
-    """Drain a node, decommission it ("leaving"), or call either off ("up")."""
+    """Drain a node ("draining"), decommission it ("leaving"), or cancel either ("up")."""
 
     node: NodeId
     state: Literal["up", "draining", "leaving"]
@@ -49,7 +49,7 @@ class MoveReplica(_Request, frozen=True, tag="move"):
 
 
 class SplitShard(_Request, frozen=True, tag="split"):
-    """Split `shard` unless it is past `generation`. The new shard begins at the key `at`; None: in the middle."""
+    """Split `shard` unless it is past `generation`. The new shard starts at the key `at`; None: at the midpoint."""
 
     shard: GroupId
     generation: int
@@ -58,13 +58,13 @@ class SplitShard(_Request, frozen=True, tag="split"):
 
 
 class Rebalance(_Request, frozen=True, tag="rebalance"):
-    """Move replicas and leaders until they are balanced, also where `auto_rebalance` is off."""
+    """Move replicas and leaders until they are balanced, even if `auto_rebalance` is off."""
 
     is_dry_run: bool = False
 
 
 class SetPolicy(_Request, frozen=True, tag="policy"):
-    """Change settings in the catalog. None leaves a setting as it is."""
+    """Change settings in the catalog. None leaves a setting unchanged."""
 
     auto_rebalance: bool | None = None
     replace_after_ms: int | None = None
@@ -143,7 +143,7 @@ class ShardOverview(msgspec.Struct, frozen=True):
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing moves, splits or is planned, and each shard has a leader: the wanted one, if it answers."""
+        """Whether no move or split is in progress or planned, and each shard has its preferred leader, if reachable."""
         return not (self.moving or self.planned or self.splitting) and all(
             row.leader in row.voters and (row.leader == row.voters[0] or row.voters[0] not in row.copies)
             for row in self.shards
