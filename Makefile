@@ -19,6 +19,7 @@ endif
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 POSTGRES_INSTALLED := $(VENV)/.postgres-installed
+DOCS_INSTALLED := $(VENV)/.docs-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
 
 # Pinned here because it writes the pins of everything else.
@@ -41,7 +42,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs clean
+.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -63,6 +64,10 @@ $(INSTALLED): requirements/dev.txt requirements/build.txt pyproject.toml | $(BIN
 
 $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
+	@touch $@
+
+$(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/docs.txt
 	@touch $@
 
 $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
@@ -166,6 +171,12 @@ $(LOCK_VENV)/bin/uv: | $(BIN)/python
 
 docs: install ## run every Python block of README.md and docs/
 	$(BIN)/pytest tests/house/test_documents.py
+
+site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a broken link fails
+	$(BIN)/python tools/site/stage.py build/site
+	rm -rf site
+	$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
+	@echo "Open site/index.html"
 
 clean: ## remove .venv and everything built or cached
 	rm -rf .venv .venv-* build dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .demo

@@ -49,7 +49,7 @@ def test_both_apis_offer_the_same_names() -> None:
         sync.RaftNode  # noqa: B018
 
 
-@pytest.mark.parametrize("page", ["client", "transactions", "objects"])
+@pytest.mark.parametrize("page", ["client", "embedded", "classes", "transactions", "objects"])
 def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
     named = re.findall(r"`([A-Z]\w+)`", (ROOT / "docs" / "how-to" / f"{page}.md").read_text(encoding="utf-8"))
 

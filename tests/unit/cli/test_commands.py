@@ -323,7 +323,10 @@ def test_the_page_of_commands_names_every_command_and_exit_code():
     page = (Path(__file__).parents[3] / "docs" / "reference" / "commands.md").read_text()
 
     listed = {
-        words for row in re.findall(r"^\| (`.*?) \|", page, re.MULTILINE) for words in re.findall(r"`([^`]*)`", row)
+        f"{command} {word}".strip()
+        for commands, words in re.findall(r"^\| (`.*?) \|(.*?)\|", page, re.MULTILINE)
+        for command in re.findall(r"`([^`]*)`", commands)
+        for word in re.findall(r"`([^`]*)`", words) or [""]
     }
     app = make_app()
     existing = {
