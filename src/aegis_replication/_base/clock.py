@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 
@@ -20,7 +21,7 @@ def _choose_clock() -> Callable[[], float]:
             read(clock)
         except OSError:
             return time.monotonic
-        return lambda: read(clock)
+        return partial(read, clock)
     return time.monotonic
 
 

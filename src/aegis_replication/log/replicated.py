@@ -29,7 +29,9 @@ class ReplicatedLog:
         "committed",
         "damage",
         "durable",
+        "first",
         "group",
+        "last_index",
     )
 
     def __init__(
@@ -47,6 +49,9 @@ class ReplicatedLog:
         self.base = base
         self.base_stamp = base_stamp
         self._entries: list[Entry] = list(entries)
+        # Indexes of the first and the last entry held. Without entries, first is last_index + 1.
+        self.first: LogIndex = base.index + 1
+        self.last_index: LogIndex = base.index + len(self._entries)
         # Cumulative frame sizes at the base and after each entry, from an arbitrary offset: see `bytes_between`.
         self._ends: list[int] = [0, *accumulate(len(entry.frame) for entry in self._entries)]
         # Highest index known stored on a majority. Only rises. Invariant: base <= committed <= last.
@@ -67,19 +72,9 @@ class ReplicatedLog:
     # --- what is held ---
 
     @property
-    def first(self) -> LogIndex:
-        """Index of the first entry held (one past the last, when none is)."""
-        return self.base.index + 1
-
-    @property
     def last(self) -> EntryId:
         """Id of the last entry; the base, when none is held."""
         return self._entries[-1].id if self._entries else self.base
-
-    @property
-    def last_index(self) -> LogIndex:
-        """Index of the last entry; the base's, when none is held."""
-        return self.base.index + len(self._entries)
 
     @property
     def last_stamp(self) -> int:
@@ -91,10 +86,9 @@ class ReplicatedLog:
 
     def term_at(self, index: LogIndex) -> Term | None:
         """The term of entry `index`; None where this log no longer or not yet knows it."""
-        offset = index - self.base.index
-        if 0 < offset <= len(self._entries):
-            return self._entries[offset - 1].term
-        return self.base.term if offset == 0 else None
+        if self.first <= index <= self.last_index:
+            return self._entries[index - self.first].term
+        return self.base.term if index == self.base.index else None
 
     def stamp_at(self, index: LogIndex) -> int:
         """The stamp of entry `index`, which must be held or be the base."""
@@ -108,7 +102,7 @@ class ReplicatedLog:
     def bytes_between(self, after: LogIndex, last: LogIndex) -> int:
         """Return the size of the entries (after, last], excluding compacted entries."""
         ends, base = self._ends, self.base.index
-        return ends[last - base] - ends[max(after - base, 0)]
+        return ends[last - base] - ends[after - base if after > base else 0]
 
     @property
     def held_bytes(self) -> int:
@@ -128,6 +122,8 @@ class ReplicatedLog:
 
     def since(self, first: LogIndex, *, bytes_max: int, commands_max: int = 2**63) -> list[Entry]:
         """Entries from `first` on, within both limits, but at least one when there is one."""
+        if first == self.last_index:
+            return self._entries[-1:]
         chosen: list[Entry] = []
         size = commands = 0
         for position in range(first - self.first, len(self._entries)):
@@ -187,6 +183,7 @@ class ReplicatedLog:
     def _append(self, entry: Entry) -> None:
         """Put `entry` at the end."""
         self._entries.append(entry)
+        self.last_index += 1
         self._ends.append(self._ends[-1] + len(entry.frame))
 
     def _truncate(self, first: LogIndex) -> None:
@@ -194,6 +191,7 @@ class ReplicatedLog:
         assert first > self.committed, f"would overwrite committed entry {first} (committed {self.committed})"
         del self._entries[first - self.first :]
         del self._ends[first - self.base.index :]
+        self.last_index = first - 1
         self._written = min(self._written, first - 1)
         self._forget_damage()
         self._handed = min(self._handed, first - 1)
@@ -202,7 +200,8 @@ class ReplicatedLog:
 
     def commit_to(self, index: LogIndex) -> bool:
         """Raise the commit index to `index`, bounded by what is held; says whether it rose (§5.3: it never falls)."""
-        index = min(index, self.last_index)
+        if index > self.last_index:
+            index = self.last_index
         if index <= self.committed:
             return False
         self.committed = index
@@ -292,7 +291,7 @@ class ReplicatedLog:
         last_gone = self._entries[gone - 1]
         del self._entries[:gone]
         del self._ends[:gone]
-        self.base, self.base_stamp = last_gone.id, last_gone.stamp
+        self.base, self.base_stamp, self.first = last_gone.id, last_gone.stamp, index + 1
         self._written = max(self._written, index)
         self._forget_damage()
         self._handed = max(self._handed, index)
@@ -302,8 +301,8 @@ class ReplicatedLog:
         assert base.index > self.committed, f"snapshot {base} is behind committed {self.committed}"
         self._entries.clear()
         del self._ends[1:]
-        self.base, self.base_stamp = base, stamp
-        self.committed = self._written = self._handed = base.index
+        self.base, self.base_stamp, self.first = base, stamp, base.index + 1
+        self.last_index = self.committed = self._written = self._handed = base.index
         self._forget_damage()
         for write in self._in_flight:
             write[1] = min(write[1], base.index)

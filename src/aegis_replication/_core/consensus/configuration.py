@@ -142,7 +142,7 @@ class ConfigurationStack:
     able to fall back, over several of them if need be.
     """
 
-    __slots__ = ("_held", "current", "members")
+    __slots__ = ("_held", "current", "has_several", "members")
 
     def __init__(self, at: EntryId = NOTHING, configuration: Configuration | None = None) -> None:
         # Oldest first, never empty; the first one is applied or comes with a snapshot and is never rolled back.
@@ -151,6 +151,8 @@ class ConfigurationStack:
         self.current: Configuration = self._held[0][1]
         # The members of all configurations held: their messages are listened to.
         self.members: frozenset[NodeId] = self.current.members
+        # Whether more than one configuration is held, because a change is not applied yet.
+        self.has_several = False
 
     @property
     def index(self) -> LogIndex:
@@ -281,6 +283,6 @@ class ConfigurationStack:
         self._refresh()
 
     def _refresh(self) -> None:
-        """Compute `current` and `members` anew."""
-        self.current = self._held[-1][1]
+        """Recompute the attributes that are derived from the held configurations."""
+        self.current, self.has_several = self._held[-1][1], len(self._held) > 1
         self.members = frozenset().union(*(configuration.members for _, configuration in self._held))

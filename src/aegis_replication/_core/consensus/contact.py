@@ -44,10 +44,8 @@ class Contact:
         self.round += 1
         self.rounds[self._state.node] = self.round
 
-    def begin_round_if_needed(self, *, is_heartbeat_due: bool) -> bool:
-        """Begin a round for the reads that wait, or for the lease with every heartbeat; says whether one has begun."""
-        if not (is_heartbeat_due or self.reads.waiting):
-            return False
+    def begin_round_if_needed(self) -> bool:
+        """Begin a round if reads are waiting or a lease is configured, and return whether one has begun."""
         state = self._state
         lease_ms = state.configurations.current.lease_ms
         if state.log.committed < self.first_own or not (lease_ms or self.reads.waiting):

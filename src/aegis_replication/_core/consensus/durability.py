@@ -102,7 +102,10 @@ class PersistentState:
 
     def reply(self, target: NodeId, message: Message) -> None:
         """Send what relies on term and vote alone: at once if they are durable, else as soon as they are (§5.1)."""
-        self._send_after(self._hard_state_write, target, message)
+        if self._hard_state_write:
+            self._send_after(self._hard_state_write, target, message)
+        else:
+            self.output.messages.append((target, message))
 
     def promise(self, target: NodeId, message: Message) -> None:
         """Send what relies on all that this replica has taken so far, entries and snapshots too, once it is durable."""

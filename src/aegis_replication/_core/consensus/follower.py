@@ -83,7 +83,7 @@ class Follower(Role):
         if is_new_round:
             self.round = message.round
         has_previous = log.matches(message.previous)
-        has_capacity = not state.is_full or (state.reserve_space(entries) if has_previous else not self.verified)
+        has_capacity = state.room_bytes is None or (state.reserve_space(entries) if has_previous else not self.verified)
         if entries and (state.state_damage or not has_capacity):
             # These entries cannot be stored, so reply as to a heartbeat; the leader retries after a timeout. A
             # rejection with a hint would make it retry immediately for as long as the disk is full. A hint is therefore
@@ -167,18 +167,18 @@ class Follower(Role):
                 state.on_contradiction(entry.index, state.leader)
                 return False
         state.contradiction = ""
-        if log.is_damaged:
+        if log.damage.stages:
             for entry in message.entries:
                 if log.repair(entry):
                     state.on_entry_repaired(entry.index, state.leader)
         for _, configuration in configurations:
             state.config.check_format(configuration.format, state.group)
-        last = log.last
+        last = log.last if message.previous.index < log.last_index else None  # only an overlap can truncate the log
         log.adopt(message.previous, message.entries)
-        if log.term_at(last.index) != last.term:
+        if last is not None and log.term_at(last.index) != last.term:
             state.note_change(f"its entries up to {last.term}:{last.index} gave way to those of leader {state.leader}")
         stack = state.configurations
-        if len(stack) > 1:
+        if stack.has_several:
             stack.roll_back(log)
         for at, configuration in configurations:
             if at.index > stack.index:

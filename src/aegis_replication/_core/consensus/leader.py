@@ -298,11 +298,12 @@ class Leader(Role):
         if self._is_member_step_due and (transition := self._take_member_step()) is not None:
             return transition
         is_heartbeat_due = self._is_heartbeat_due
-        is_round_due = contact.begin_round_if_needed(is_heartbeat_due=is_heartbeat_due)
+        is_round_due = False
+        if is_heartbeat_due or contact.reads.waiting:
+            is_round_due = contact.begin_round_if_needed()
         self._is_heartbeat_due = False
-        self.replication.send(
-            self._told_commit, contact.round, is_heartbeat_due=is_heartbeat_due, is_round_due=is_round_due
-        )
+        commit = self.state.log.committed if self.leadership_transfer is None else self._told_commit
+        self.replication.send(commit, contact.round, is_heartbeat_due=is_heartbeat_due, is_round_due=is_round_due)
         if is_round_due:
             contact.confirm_reads()  # a single voter needs nobody else
         if self.leadership_transfer is not None:

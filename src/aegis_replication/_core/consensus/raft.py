@@ -90,14 +90,15 @@ class Raft(ReplicaView):
     def tick(self, now_ms: float) -> None:
         """Do what is due at `now_ms`. Comes before whatever else happened in the same turn."""
         state = self._state
-        state.now_ms = max(state.now_ms, now_ms)
+        if now_ms > state.now_ms:
+            state.now_ms = now_ms
         if state.founding is not None and not state.founding.is_over:
             state.founding.tick(state.now_ms, state.config.election_timeout_max_ms)
             if self._first_configuration is not None and state.founding.may_begin(state.now_ms):
                 self._make_first_entry()
         if state.now_ms >= self._role.deadline_ms:
             self._change_role(self._role.on_deadline())
-        if state.is_damaged:
+        if state.state_damage or state.log.damage.stages:
             self.repair.ask()
 
     def step(self, source: NodeId, message: Message) -> None:
@@ -106,7 +107,7 @@ class Raft(ReplicaView):
         A stranger's message and one that makes no sense are counted in `dropped`, and nothing else happens.
         """
         state = self._state
-        if source == state.node or state.is_stranger(source):
+        if source == state.node or (source not in state.configurations.members and state.is_stranger(source)):
             state.drop_message()
             return
         if message.term != state.term and not self._compare_terms(source, message):
@@ -221,7 +222,7 @@ class Raft(ReplicaView):
     def _leader_role(self) -> Leader:
         """This replica's role as leader. Raises NotLeader."""
         role = self._role
-        if not isinstance(role, Leader):
+        if type(role) is not Leader:
             raise NotLeader(self._state.group, self._state.leader)
         return role
 
@@ -231,7 +232,7 @@ class Raft(ReplicaView):
         """Note that write `number`, and all before it, are durable."""
         for message in self._state.on_persisted(number):
             self._deliver(self._state.node, message)
-        self._change_role(self._role.on_persisted())
+        self._role.on_persisted()
 
     def on_room_changed(self, room_bytes: int | None) -> None:
         """Note that this node's disk is full and takes `room_bytes` of entries more; None: it isn't full."""
@@ -295,17 +296,17 @@ class Raft(ReplicaView):
     def take_output(self) -> Output:
         """Return, once, what is to be done now: messages, a write, entries to apply, reads to serve."""
         state = self._state
-        if isinstance(self._role, Leader):
-            self._change_role(self._role.before_output())
+        if type(self._role) is Leader and (transition := self._role.before_output()) is not None:
+            self._change_role(transition)
         output = state.output
         output.write = state.take_write()
         log = state.log
         # Only what is durable here as well: a state must not know more than its own log after a crash.
-        ready = min(log.committed, log.durable)
+        ready = log.committed if log.committed < log.durable else log.durable
         if ready > state.applied_to and not state.state_damage:
             output.committed = log.slice(state.applied_to + 1, ready + 1)
             state.applied_to = ready
-            if len(state.configurations) > 1:
+            if state.configurations.has_several:
                 state.forget_configurations(ready)
                 state.forget_strangers()
                 if isinstance(self._role, Leader):
@@ -382,7 +383,7 @@ class Raft(ReplicaView):
             if isinstance(old, Follower) and transition.role == FOLLOWER and transition.leader is None:
                 # Only a leader's message or a granted vote resets the election timer (Figure 2, Followers).
                 role.deadline_ms = old.deadline_ms
-            self._role = role
+            self._role, self.is_leader = role, type(role) is Leader
             state.role_name = role.name
             next_transition = role.enter(transition)
             if before != (state.role_name, state.term, state.leader):

@@ -38,9 +38,8 @@ class Role:
         """Do what is due at `deadline_ms`."""
         return None
 
-    def on_persisted(self) -> Transition | None:
+    def on_persisted(self) -> None:
         """React to more of the log becoming durable."""
-        return None
 
     def on_peer_disconnected(self, peer: NodeId) -> Transition | None:
         """React to the end of the connection to `peer`."""

@@ -17,23 +17,20 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 class ReplicaView:
     """The readable half of `Raft`."""
 
-    __slots__ = ("_role", "_state")
+    __slots__ = ("_role", "_state", "configurations", "group", "is_leader", "log", "node")
 
     def __init__(self, state: ReplicaState, role: Role) -> None:
         self._state = state
         self._role = role
+        self.node: NodeId = state.node
+        self.group: GroupId = state.group
+        self.log: ReplicatedLog = state.log
+        # All configurations that may still be needed.
+        self.configurations: ConfigurationStack = state.configurations
+        # Whether this replica leads its term.
+        self.is_leader = isinstance(role, Leader)
 
     # --- term and role ---
-
-    @property
-    def node(self) -> NodeId:
-        """The node that this replica is on."""
-        return self._state.node
-
-    @property
-    def group(self) -> GroupId:
-        """The group that this replica belongs to."""
-        return self._state.group
 
     @property
     def config(self) -> RaftConfig:
@@ -56,11 +53,6 @@ class ReplicaView:
         return self._state.leader
 
     @property
-    def is_leader(self) -> bool:
-        """Whether this replica leads its term."""
-        return type(self._role) is Leader
-
-    @property
     def role(self) -> str:
         """ "follower", "pre-candidate", "candidate" or "leader"."""
         return self._state.role_name
@@ -78,7 +70,7 @@ class ReplicaView:
     @property
     def may_propose(self) -> bool:
         """Whether this replica leads, and takes proposals now."""
-        return isinstance(self._role, Leader) and self._role.leadership_transfer is None
+        return type(self._role) is Leader and self._role.leadership_transfer is None
 
     @property
     def may_reconfigure(self) -> bool:
@@ -97,11 +89,6 @@ class ReplicaView:
         return self._state.dropped
 
     # --- log ---
-
-    @property
-    def log(self) -> ReplicatedLog:
-        """This replica's log."""
-        return self._state.log
 
     @property
     def origin(self) -> int:
@@ -128,11 +115,6 @@ class ReplicaView:
     def configuration(self) -> Configuration:
         """The configuration in force: the newest one in the log, committed or not."""
         return self._state.configurations.current
-
-    @property
-    def configurations(self) -> ConfigurationStack:
-        """All configurations that may still be needed."""
-        return self._state.configurations
 
     @property
     def configuration_index(self) -> LogIndex:
