@@ -163,9 +163,10 @@ class ReplicationEngine:
     @property
     def deadline_ms(self) -> float:
         """When the host must send the next Ticked at the latest."""
-        return min(
-            self.home.deadline_ms, self._others_due_ms, inf if self.objects is None else self.objects.deadline_ms
-        )
+        due_ms = self.home.deadline_ms
+        if self._others_due_ms < due_ms:
+            due_ms = self._others_due_ms
+        return due_ms if self.objects is None else min(due_ms, self.objects.deadline_ms)
 
     def open_objects(self) -> "ObjectService":
         """Return the part that serves objects. The first call imports and makes it."""
@@ -192,7 +193,7 @@ class ReplicationEngine:
         """Take one event. `take_effects` returns what follows from it."""
         if self.recorder.limit:
             self.recorder.record(self.now_ms, event)
-        if getattr(event, "group", None) == OWN_GROUP:
+        if event.group == OWN_GROUP:
             self.open_objects().handle(event, self._effects)
         else:
             self._handlers[type(event)](event)
@@ -213,8 +214,8 @@ class ReplicationEngine:
                         raise
                     replica.on_store_changed(effects)
                     self._dirty[group] = replica
-                if replica is not self.home:
-                    self._others_due_ms = min(self._others_due_ms, replica.deadline_ms)
+                if replica is not self.home and (due_ms := replica.deadline_ms) < self._others_due_ms:
+                    self._others_due_ms = due_ms
             self._after_collect(dirty, effects)
             has_new_members = self.home.has_new_members
             if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
@@ -347,9 +348,10 @@ class ReplicationEngine:
         home.tick(now_ms, self._wall_clock.ms)
         if now_ms >= self._others_due_ms:
             self._find_due(now_ms)
-        for replica in dirty.values():
-            if replica is not home:
-                replica.tick(now_ms, self._wall_clock.ms)
+        if dirty:
+            for replica in dirty.values():
+                if replica is not home:
+                    replica.tick(now_ms, self._wall_clock.ms)
 
     def _find_due(self, now_ms: float) -> None:
         """Have `take_effects` look at the replicas beside home that are due, and note when the next one is."""

@@ -124,6 +124,8 @@ class Turn:
                 if not host.write(effects.writes):
                     return
                 self.on_persisted(effects.writes)
+            elif not engine.has_more and engine.objects is None:  # objects may have a deadline that is due already
+                return
 
     def on_persisted(self, writes: Sequence[LogWrite]) -> None:
         """Tell the engine that these writes are on disk."""

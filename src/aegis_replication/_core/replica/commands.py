@@ -197,7 +197,7 @@ class Commands:
             self.applied = entry.index
             if waiting is not None:
                 self._finish_waiting(waiting, entry, now_ms, effects)
-            if self._comparison.stops_at(entry.index) or self._snapshots.is_planned_at(entry.index):
+            if unapplied and (self._comparison.stops_at(entry.index) or self._snapshots.is_planned_at(entry.index)):
                 break
 
     def _finish_waiting(self, waiting: _Waiting, entry: Entry, now_ms: float, effects: Effects) -> None:

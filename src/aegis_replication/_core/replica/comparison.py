@@ -60,10 +60,11 @@ class StateComparison:
         "_raft",
         "_summed",
         "_turns",
-        "_wanted",
+        "advance_ms",
         "compared",
         "differing",
         "resume_ms",
+        "wanted",
     )
 
     def __init__(self, raft: Raft, machine: Machine, every_ms: float, *, is_paced: bool = False) -> None:
@@ -72,7 +73,7 @@ class StateComparison:
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
         self._format = state_format(machine)
         # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
-        self._wanted: LogIndex = 0
+        self.wanted: LogIndex = 0
         self._asker: NodeId = raft.node
         # What is left of the copy that is being digested, the digest so far, and when it was begun.
         self._pieces: Iterator[bytes] | None = None
@@ -87,17 +88,20 @@ class StateComparison:
         self._last_warning = ""
         # The last entry at which this replica's state was digested.
         self.compared: LogIndex = 0
+        # `advance` has nothing to do before this time, unless the replica's role changes.
+        self.advance_ms = -inf
 
     def stops_at(self, index: LogIndex) -> bool:
         """Whether the state after entry `index` must be copied before the next entry is applied."""
-        return index == self._wanted and self._pieces is None
+        return index == self.wanted and self._pieces is None
 
     def has_work(self, applied: LogIndex) -> bool:
         """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
-        return self.resume_ms == inf and (self._pieces is not None or 0 < self._wanted <= applied)
+        return self.resume_ms == inf and (self._pieces is not None or 0 < self.wanted <= applied)
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
         """Take a peer's message: the leader's request for a digest, or a digest for this leader."""
+        self.advance_ms = -inf
         if isinstance(message, StateWanted):
             if source == self._raft.leader:
                 if message.index:
@@ -109,7 +113,7 @@ class StateComparison:
 
     def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
         """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
-        self._wanted, self._asker, self._pieces = index, asker, None
+        self.wanted, self._asker, self._pieces = index, asker, None
         self._turns, self.resume_ms = 0, inf
 
     def abandon(self) -> None:
@@ -130,8 +134,8 @@ class StateComparison:
         try:
             if self._pieces is not None:
                 self._digest_some(now_ms, effects)
-            elif self._wanted and applied >= self._wanted:
-                if applied > self._wanted or not is_whole:
+            elif self.wanted and applied >= self.wanted:
+                if applied > self.wanted or not is_whole:
                     self._answer(b"", now_ms, effects)
                 else:
                     self._began_ms, self._summed = now_ms, xxhash.xxh3_128()
@@ -141,6 +145,8 @@ class StateComparison:
         except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
             self._answer(b"", now_ms, effects)
             self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
+        is_active = self.wanted or self.differing or self._current is not None
+        self.advance_ms = -inf if is_active else self._due_ms
 
     def _forget_non_members(self, effects: Effects) -> None:
         """Forget nodes that are no longer members: if they are added again, it is with a new directory."""
@@ -164,7 +170,7 @@ class StateComparison:
             if size >= TURN_BYTES:
                 break
         if is_over:
-            self.compared = self._wanted
+            self.compared = self.wanted
             self._answer(self._summed.digest(), now_ms, effects)
 
     def _warn_once(self, text: str, effects: Effects) -> None:
@@ -180,8 +186,8 @@ class StateComparison:
 
     def _answer(self, digest: bytes, now_ms: float, effects: Effects) -> None:
         """Give the leader the digest that it asked for; b"" if this replica can't give one."""
-        index, asker = self._wanted, self._asker
-        self._wanted, self._pieces, self.resume_ms = 0, None, inf
+        index, asker = self.wanted, self._asker
+        self.wanted, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
             effects.messages.append((asker, self._raft.group, StateDigest(index, self._format, digest)))
         elif self._current is not None and self._current.index == index:

@@ -1,7 +1,7 @@
 """Events: the inputs that a host passes to the engine."""
 
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 import msgspec
 
@@ -11,7 +11,13 @@ from aegis_replication._core.protocol.wire import PeerMessage
 from aegis_replication.log import EntryId, SnapshotMeta
 
 
-class Ticked(msgspec.Struct, frozen=True, gc=False):
+class _NodeWide(msgspec.Struct, frozen=True, gc=False):
+    """The base of the events that concern no single group."""
+
+    group: ClassVar[None] = None
+
+
+class Ticked(_NodeWide, frozen=True, gc=False):
     """Time has passed. This is the first event of each turn."""
 
     now_ms: float  # by the monotonic clock, for deadlines
@@ -43,31 +49,31 @@ class Persisted(msgspec.Struct, frozen=True, gc=False):
     number: int
 
 
-class PeerRefused(msgspec.Struct, frozen=True, gc=False):
+class PeerRefused(_NodeWide, frozen=True, gc=False):
     """A peer identified itself and refused the connection."""
 
     peer: NodeId
     introduction: PeerInfo
 
 
-class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
+class PeerDisconnected(_NodeWide, frozen=True, gc=False):
     """The connection to a peer ended, so messages that were on their way may be lost."""
 
     peer: NodeId
 
 
-class PeerConnected(msgspec.Struct, frozen=True, gc=False):
+class PeerConnected(_NodeWide, frozen=True, gc=False):
     """A connection to or from a peer is established. `introduction` is the peer info from its handshake."""
 
     peer: NodeId
     introduction: PeerInfo = PeerInfo()
 
 
-class LeavingSoon(msgspec.Struct, frozen=True, gc=False):
+class LeavingSoon(_NodeWide, frozen=True, gc=False):
     """The node is about to stop, and transfers leadership of the groups that it leads."""
 
 
-class DiskSpaceChanged(msgspec.Struct, frozen=True, gc=False):
+class DiskSpaceChanged(_NodeWide, frozen=True, gc=False):
     """The disk is full, or has free space again."""
 
     room_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
@@ -90,7 +96,7 @@ class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
     is_export: bool = False
 
 
-class StoreChanged(msgspec.Struct, frozen=True, gc=False):
+class StoreChanged(_NodeWide, frozen=True, gc=False):
     """The node's disk store may take writes again, need a checkpoint, or be damaged."""
 
 

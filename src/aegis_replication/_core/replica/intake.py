@@ -7,9 +7,6 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.spec import ReplicaLimits
 
-_UNMEASURED: Final = -1
-"""Less than any size, so that the next command triggers a capacity check."""
-
 _RESERVED_COMMANDS: Final = 10_000
 _RESERVED_BYTES: Final = 1024 * 1024
 """The additional capacity for the commands of `Intake.add_reserved`."""
@@ -23,7 +20,17 @@ class Intake:
     entries before could not be committed.
     """
 
-    __slots__ = ("_full_bytes", "_limits", "_raft", "callers", "commands", "refused", "size_bytes", "taken")
+    __slots__ = (
+        "_full_bytes",
+        "_limits",
+        "_raft",
+        "callers",
+        "commands",
+        "has_cached_capacity",
+        "refused",
+        "size_bytes",
+        "taken",
+    )
 
     def __init__(self, raft: Raft, limits: ReplicaLimits) -> None:
         self._raft, self._limits = raft, limits
@@ -36,14 +43,16 @@ class Intake:
         # The number of commands rejected by backpressure since this replica started.
         self.refused = 0
         # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
-        self._full_bytes = _UNMEASURED
+        self._full_bytes = 0
+        self.has_cached_capacity = False
 
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
         """Queue a command for the next entry and return "". If backpressure rejects it, return the reason."""
         if self.taken >= self._limits.waiting_commands:
             return self._refuse(f"{self.taken:,} commands wait already")
         size_bytes = self.size_bytes + len(command)
-        if size_bytes > self._full_bytes and (reason := self._shortage(len(command), applied)):
+        fits = self.has_cached_capacity and size_bytes <= self._full_bytes
+        if not fits and (reason := self._shortage(len(command), applied)):
             return self._refuse(reason)
         self.commands.append(command)
         self.callers.append(caller)
@@ -71,10 +80,6 @@ class Intake:
         self.refused += 1
         return f"{reason}: send again later"
 
-    def reset_capacity(self) -> None:
-        """Discard the cached capacity, since entries may have been committed or applied."""
-        self._full_bytes = _UNMEASURED
-
     def _shortage(self, size_bytes: int, applied: LogIndex) -> str:
         """Recompute the capacity. Return "" if a command of `size_bytes` fits, otherwise the limit that it exceeds.
 
@@ -84,7 +89,7 @@ class Intake:
         uncommitted = log.uncommitted_bytes + self.size_bytes
         unapplied = log.bytes_between(applied, log.committed)
         capacity = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
-        self._full_bytes = self.size_bytes + capacity
+        self._full_bytes, self.has_cached_capacity = self.size_bytes + capacity, True
         if size_bytes <= capacity or not (uncommitted or unapplied):
             return ""
         if config.max_unapplied_bytes - unapplied == capacity:

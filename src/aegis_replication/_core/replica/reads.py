@@ -49,13 +49,13 @@ class Reads:
         "_by_round",
         "_bytes",
         "_confirming",
-        "_count",
         "_leader_only",
         "_limits",
         "_machine",
         "_raft",
         "_waits",
         "_watches",
+        "count",
         "is_waiting",
         "leased",
         "ready",
@@ -87,7 +87,7 @@ class Reads:
         # The same for lease reads. The middle element is the time at which the read lease ends.
         self.leased: deque[tuple[LogIndex, float, list[Query]]] = deque()
         # The number of reads in all these queues, and the total size of their queries.
-        self._count = self._bytes = 0
+        self.count = self._bytes = 0
         # Long reads that continue on a fixed view of the state, each with the time until which its reply is good.
         self.unfinished: deque[tuple[Query, float, Steps]] = deque()
         # Whether there are reads that Raft doesn't know yet.
@@ -102,8 +102,8 @@ class Reads:
         InvalidArgument for a malformed one.
         """
         limits = self._limits
-        if self._count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self._count):
-            what = f"{self._count:,} reads of {self._bytes:,} bytes wait already: send again later"
+        if self.count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self.count):
+            what = f"{self.count:,} reads of {self._bytes:,} bytes wait already: send again later"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         if kind == wire.QUERY:
@@ -121,20 +121,20 @@ class Reads:
             else:
                 self._any_replica.append((caller, query))
         self.is_waiting = True
-        self._count += 1
+        self.count += 1
         self._bytes += len(query)
 
     def confirm_by_round(self, queries: Sequence[Query]) -> None:
         """Keep reads whose lease ran out before their replies left: a majority must confirm them now."""
         self._by_round += queries
         self.is_waiting = True
-        self._count += len(queries)
+        self.count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 
     def serve_next(self, queries: list[Query]) -> None:
         """Queue woken polls for the next `serve`. They were confirmed before they were parked."""
         self.ready.appendleft((0, queries))
-        self._count += len(queries)
+        self.count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 
     def resume(self, waiter: Waiter) -> None:
@@ -144,12 +144,12 @@ class Reads:
             self.ready.appendleft((0, queries))
         else:
             self.leased.appendleft((0, waiter.lease_ms, queries))
-        self._count += 1
+        self.count += 1
         self._bytes += len(waiter.body)
 
     def _forget(self, queries: Sequence[Query]) -> list[Caller]:
         """Stop counting `queries`, and return their callers."""
-        self._count -= len(queries)
+        self.count -= len(queries)
         self._bytes -= sum(len(query) for _, query in queries)
         return [caller for caller, _ in queries]
 

@@ -323,7 +323,7 @@ class Replica:
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message to Raft, or to the comparison of states."""
-        if isinstance(message, StateWanted | StateDigest):
+        if type(message) is StateWanted or type(message) is StateDigest:
             self.comparison.on_message(source, message, effects)
         else:
             self.raft.step(source, message)
@@ -411,33 +411,49 @@ class Replica:
     # --- one turn ---
 
     def collect(self, effects: Effects) -> bool:
-        """Do what can be done now, and add to `effects` what the host is to do; True if there is more to do at once."""
+        """Do the work that is ready, add its effects to `effects`, and return whether more work is ready at once.
+
+        This runs several times for every request, so each step is called only if it has work.
+        """
+        raft, commands, reads = self.raft, self.commands, self.reads
         # These come before Raft's output is taken, so that new entries and the question for reads leave with it.
-        self._propose_commands()
-        self._confirm_reads(effects)
-        output = self.raft.take_output()
+        if self.intake.commands or self.intake.has_cached_capacity:
+            self._propose_commands()
+        if reads.is_waiting and commands.unfinished_entry is None:
+            for caller in reads.ask_raft(commands.applied, self.now_ms, effects):
+                effects.replies.append(self.not_leader(caller))
+        output = raft.take_output()
         # If leadership is lost, callers are told so before the rest of the output is used: another leader decides now.
-        self._note_role_changes(output, effects)
+        if output.changes:
+            self._note_role_changes(output, effects)
         # Committed entries are queued before snapshots are dealt with, as none may be taken while some aren't applied.
-        self._pass_on(output, effects)
-        self._move_snapshots(output, effects)
+        if output.messages or output.write is not None or output.committed:
+            self._pass_on(output, effects)
+        if output.snapshot_targets or output.state_requests or output.chunk_replies or output.received_chunks:
+            self.snapshot_flow.on_output(output, self.now_ms, effects)
+        if self.sending.transfers:
+            self.snapshot_flow.send(self.now_ms, effects)
         # The state is compared before the next entries change it.
-        self._compare_states(effects)
-        self._advance_machine(effects)
+        if output.changes or self.now_ms >= self.comparison.advance_ms:
+            self._compare_states(effects)
+        if commands.unapplied or self.snapshot_flow.restoring is not None or self.store is not None:
+            self._advance_machine(effects)
         # Requests are answered after entries were applied, since that is what most of them wait for.
         if self._pending_kinds:
             self._poll_services(effects)
         if self.waits is not None and self.waits.waiters:
             self._resume_waiters(self.waits, effects)
-        self._note_members(effects)
+        configurations = raft.configurations
+        if configurations.members is not self._members or configurations.current is not self._configuration:
+            self._note_members(effects)
         watches, ticker = self.watches, self.ticker
         if watches and ticker and (watches.machine.tracked or ticker.pending or watches.early):
             self._coordinate(watches, ticker, effects)
             self._serve_reads(output, effects)
             self._coordination_due_ms = min(ticker.due_ms, watches.polls.deadline_ms)
-        else:
+        elif reads.count or reads.unfinished:
             self._serve_reads(output, effects)
-        if self._configuration is not None and self._configuration.needs_lift and self._lift(effects):
+        if configurations.current.needs_lift and self._lift(effects):
             return True
         return self._has_more()
 
@@ -458,15 +474,9 @@ class Replica:
 
     def _propose_commands(self) -> None:
         """Put the commands that wait into entries, if it is time for the next one."""
-        self.intake.reset_capacity()
+        self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
         if self.intake.commands and self.commands.may_propose():
             self.commands.propose(self.now_ms, self.wall_ms)
-
-    def _confirm_reads(self, effects: Effects) -> None:
-        """Have this turn's reads confirmed by Raft."""
-        if self.reads.is_waiting and self.commands.unfinished_entry is None:
-            lost = self.reads.ask_raft(self.commands.applied, self.now_ms, effects)
-            effects.replies.extend(self.not_leader(caller) for caller in lost)
 
     def _pass_on(self, output: Output, effects: Effects) -> None:
         """Hand messages and the write to the host, and committed entries to the machine's queue."""
@@ -477,13 +487,6 @@ class Replica:
             self.commands.write_in_flight = output.write.number
         if output.committed:
             self.commands.unapplied.extend(output.committed)
-
-    def _move_snapshots(self, output: Output, effects: Effects) -> None:
-        """Go on with the snapshots that are sent to followers, and with the one that a leader sends."""
-        if output.snapshot_targets or output.state_requests or output.chunk_replies or output.received_chunks:
-            self.snapshot_flow.on_output(output, self.now_ms, effects)
-        if self.sending.transfers:
-            self.snapshot_flow.send(self.now_ms, effects)
 
     def _compare_states(self, effects: Effects) -> None:
         """Go on with the comparison of the replicas' states."""
@@ -560,22 +563,22 @@ class Replica:
 
     def _has_more(self) -> bool:
         """Whether there is work for another turn at once, although no event comes."""
-        commands = self.commands
-        has_work = bool(commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
-        return (
-            (has_work and (self.store is None or not self.store.is_stalled))
-            or bool(self.reads.unfinished)
-            or self.comparison.has_work(commands.applied)
-            or (commands.unfinished_entry is None and (self.reads.is_waiting or self.reads.can_serve(commands.applied)))
-            or (bool(self.intake.commands) and commands.may_propose())
-        )
+        commands, reads = self.commands, self.reads
+        has_entries = (commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
+        if (has_entries and (self.store is None or not self.store.is_stalled)) or reads.unfinished:
+            return True
+        if self.comparison.wanted and self.comparison.has_work(commands.applied):
+            return True
+        if commands.unfinished_entry is None and (
+            reads.is_waiting or ((reads.ready or reads.leased) and reads.can_serve(commands.applied))
+        ):
+            return True
+        return commands.may_propose() if self.intake.commands else False
 
     # --- leadership lost ---
 
     def _note_role_changes(self, output: Output, effects: Effects) -> None:
         """Tell the host of changes of role, and answer who waits here if this replica leads no longer."""
-        if not output.changes:
-            return
         for change in output.changes:
             changed = RoleChanged(self.group, change.term, change.role, change.leader, change.why, change.is_alarming)
             effects.changes.append(changed)

@@ -132,10 +132,15 @@ class ShardReplica(Replica):
 
     def collect(self, effects: Effects) -> bool:
         """Do what every replica does in a turn, and then the next step of a split."""
-        self._note_split(effects)
-        self._note_leadership()
+        if self.state.generation != self._generation or self.state.split_off is not self._split_off:
+            self._note_split(effects)
+        if self.raft.is_leader or self._splitter is not None:
+            self._note_leadership()
         has_more = super().collect(effects)
-        self._note_leadership()
+        if self._released_at:
+            self._drop_released(effects)
+        if self.raft.is_leader != (self._splitter is not None):
+            self._note_leadership()
         if self._is_new and not self.loading:
             self._is_new, voters = False, (*self._placement.shard.voters, self.node)
             self.raft.stand_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
@@ -156,15 +161,14 @@ class ShardReplica(Replica):
         """Change the state, and look for a split before any request is served."""
         super()._advance_machine(effects)
         self._note_split(effects)
-        if self._released_at and self.store is not None:
-            self._released_at, self.store.needs_checkpoint = 0, True
-        if self._released_at and not self.snapshots.is_saving and not self.commands.unapplied:
-            self._drop_released(effects)
 
     def _drop_released(self, effects: Effects) -> None:
         """Take a snapshot, so that the released keys leave the disk; none if the newest one lacks them already."""
-        newest = self.snapshots.newest
-        if newest is None or newest.index < self._released_at:
+        if self.store is not None:
+            self.store.needs_checkpoint = True
+        elif self.snapshots.is_saving or self.commands.unapplied:
+            return
+        elif self.snapshots.newest is None or self.snapshots.newest.index < self._released_at:
             self.snapshot_flow.save(effects)
         self._released_at = 0
 

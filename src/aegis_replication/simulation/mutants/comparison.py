@@ -12,7 +12,7 @@ def _digest_late(
     advance: Any, comparison: StateComparison, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool
 ) -> None:
     if comparison.has_work(applied):
-        applied = comparison._wanted
+        applied = comparison.wanted
     advance(comparison, applied, now_ms, effects, is_whole=is_whole)
 
 

@@ -134,7 +134,7 @@ def test_a_large_state_is_digested_a_piece_at_a_time() -> None:
     replica = cluster.hosts["a"].replica(GROUP)
     machine = Large()
     taken = StateComparison(replica.raft, machine, EVERY_MS)  # type: ignore[arg-type]
-    taken._wanted = 7
+    taken.wanted = 7
     pulled = []
 
     while taken.has_work(7):
@@ -158,7 +158,7 @@ def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None
     effects = no_effects()
 
     for entry in (7, 8):
-        broken._wanted = entry
+        broken.wanted = entry
         broken.advance(entry, 0.0, effects, is_whole=True)
 
     assert not broken.has_work(8)
