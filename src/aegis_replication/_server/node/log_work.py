@@ -20,6 +20,7 @@ from aegis_replication.storage.flush import Flusher
 log = logging.getLogger("aegis.node")
 
 _PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
+_GATHER_SECONDS = 0.01  # from a write to the maintenance that follows it, so that one step serves many writes
 _FULL_PAUSE_SECONDS = 0.5  # until a full disk is checked again
 
 
@@ -61,7 +62,8 @@ class LogWork:
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
         self._is_marked = False
-        self.schedule_maintenance()
+        if not self._is_maintenance_scheduled:
+            self.schedule_maintenance(_GATHER_SECONDS)
         try:
             return self._backlog.write(writes)
         finally:
@@ -113,7 +115,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_in_background()
-        self.schedule_maintenance()  # segments may have waited for this flush
+        self.schedule_maintenance(_GATHER_SECONDS)  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 
@@ -147,11 +149,11 @@ class LogWork:
             elif not self._flusher.is_inline:
                 self._flush_in_background()  # a slow disk must not block the event loop for a mark either
 
-    def schedule_maintenance(self) -> None:
-        """Have `_maintain` run in the next iteration of the event loop, unless it is scheduled already."""
+    def schedule_maintenance(self, delay_seconds: float = 0.0) -> None:
+        """Schedule a step of maintenance after `delay_seconds`, unless one is scheduled already."""
         if not self._is_maintenance_scheduled:
             self._is_maintenance_scheduled = True
-            self._loop.call_soon(self._maintain)
+            self._loop.call_later(delay_seconds, self._maintain)
 
     def _maintain(self) -> None:
         """Take one step of the storage's maintenance, and write what waits for space. Schedules the next step."""
@@ -170,8 +172,7 @@ class LogWork:
         if not pause and (self._backlog or self._backlog.is_full):
             pause = _FULL_PAUSE_SECONDS
         if pause:
-            self._is_maintenance_scheduled = True
-            self._loop.call_later(pause, self._maintain)
+            self.schedule_maintenance(pause)
 
     def close(self) -> None:
         """End the flush helper. The end of a flush that is in progress isn't reported."""
