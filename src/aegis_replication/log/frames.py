@@ -35,7 +35,8 @@ def check_format(format: int, whose: str) -> None:
 
 _FIELDS = Layout("<BBHIQQQII")  # version, kind, flags, group, term, index, stamp, count, payload length
 _CHECKSUM = Layout("<I")
-FRAME_HEADER_BYTES = _FIELDS.size + _CHECKSUM.size
+_HEADER = Layout(_FIELDS.format + "I")  # the fields and their checksum
+FRAME_HEADER_BYTES = _HEADER.size
 
 
 class Kind(IntEnum):
@@ -129,18 +130,16 @@ def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
 
     Raises ProtocolError for a frame that is cut, damaged or of another group, IncompatibleVersion for a newer format.
     """
-    if len(frame) < FRAME_HEADER_BYTES:
+    found_bytes = len(frame) - FRAME_HEADER_BYTES
+    if found_bytes < 0:
         raise ProtocolError(f"a frame of {len(frame)} bytes is shorter than its header of {FRAME_HEADER_BYTES} bytes")
-    version, kind, flags, of_group, term, index, stamp, count, payload_bytes = _FIELDS.unpack_from(frame)
+    version, kind, flags, of_group, term, index, stamp, count, payload_bytes, expected = _HEADER.unpack_from(frame)
     if not FORMAT_LOWEST <= version <= FORMAT_HIGHEST:
         raise IncompatibleVersion(
             f"a frame of format {version}: this release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
         )
-    if payload_bytes != len(frame) - FRAME_HEADER_BYTES:
-        raise ProtocolError(
-            f"frame {term}:{index} declares {payload_bytes} bytes of payload, but has {len(frame) - FRAME_HEADER_BYTES}"
-        )
-    (expected,) = _CHECKSUM.unpack_from(frame, _FIELDS.size)
+    if payload_bytes != found_bytes:
+        raise ProtocolError(f"frame {term}:{index} declares {payload_bytes} bytes of payload, but has {found_bytes}")
     view = memoryview(frame)
     found = crc32(view[FRAME_HEADER_BYTES:], crc32(view[: _FIELDS.size]))
     if found != expected:

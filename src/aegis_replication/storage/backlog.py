@@ -15,49 +15,49 @@ class Backlog:
     for these writes, such as a flush, and raises DiskFull if there is no space.
     """
 
-    __slots__ = ("_storage", "_told_bytes", "_waiting", "_write")
+    __slots__ = ("_storage", "_write", "reported_bytes", "waiting")
 
     def __init__(self, storage: Storage, write: Callable[[Sequence[LogWrite]], bool]) -> None:
         self._storage, self._write = storage, write
         # Writes that wait, oldest first. The storage has gathered the first already, and expects it again.
-        self._waiting: deque[Sequence[LogWrite]] = deque()
+        self.waiting: deque[Sequence[LogWrite]] = deque()
         # The space at the last call of `space_change`; None: the disk wasn't full.
-        self._told_bytes: int | None = None
+        self.reported_bytes: int | None = None
 
     def __bool__(self) -> bool:
         """Return whether any write is queued."""
-        return bool(self._waiting)
+        return bool(self.waiting)
 
     @property
     def is_full(self) -> bool:
         """Whether the disk was full at the last call of `space_change`."""
-        return self._told_bytes is not None
+        return self.reported_bytes is not None
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage, and return what the host's `write` returns.
 
         False if the writes have to wait, for space or behind others that do.
         """
-        if not self._waiting:
+        if not self.waiting:
             try:
                 return self._write(writes)
             except DiskFull:
                 pass
-        self._waiting.append(writes)
+        self.waiting.append(writes)
         return False
 
     def retry(self) -> Iterator[tuple[Sequence[LogWrite], bool]]:
         """Retry the queued writes in order, while they fit. Yield each with the result of the host's `write`."""
-        while self._waiting:
+        while self.waiting:
             try:
-                is_done = self._write(self._waiting[0])
+                is_done = self._write(self.waiting[0])
             except DiskFull:
                 return
-            yield self._waiting.popleft(), is_done
+            yield self.waiting.popleft(), is_done
 
     def mark(self, *, durable: bool = True) -> bool:
         """Write a mark as `Storage.mark` does. False, with nothing written, if writes wait or there is no space."""
-        if self._waiting:
+        if self.waiting:
             return False
         try:
             self._storage.mark(durable=durable)
@@ -72,7 +72,7 @@ class Backlog:
         full, or "".
         """
         room_bytes = self._storage.room_bytes
-        if room_bytes == self._told_bytes:
+        if room_bytes == self.reported_bytes:
             return None
-        self._told_bytes = room_bytes
+        self.reported_bytes = room_bytes
         return room_bytes, self._storage.stats().full

@@ -192,7 +192,7 @@ class Flusher:
     @property
     def is_inline(self) -> bool:
         """Whether the next flush must be done inline, by `Storage.write` itself."""
-        return self._policy.in_use == "inline"
+        return self._policy.mode == "inline" or not self._policy.has_helper
 
     @property
     def waiting_seconds(self) -> float:

@@ -5,10 +5,10 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from aegis_replication.errors import DiskFull, readable
+from aegis_replication.errors import DiskFull, LimitExceeded, readable
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.files import is_full
-from aegis_replication.storage.records import ALIGNMENT, END_BYTES, HEADER_BYTES, Position
+from aegis_replication.storage.records import ALIGNMENT, END_BYTES, HEADER_BYTES
 from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
 
 RECORD_OVERHEAD_BYTES: Final = HEADER_BYTES + ALIGNMENT
@@ -24,21 +24,18 @@ class Preallocation:
     free space.
     """
 
-    __slots__ = ("_segments", "full", "is_slow", "ready")
+    __slots__ = ("_segments", "full", "is_slow", "ready", "segment_bytes")
 
     def __init__(self, segments: SegmentFiles) -> None:
         self._segments = segments
+        # How many bytes of records one segment holds.
+        self.segment_bytes = segments.segment_bytes - RECORDS_START - END_BYTES
         # Ids of prepared segments, in the order in which they will be written.
         self.ready: deque[int] = deque()
         # The reason for which the disk counts as full, for display; "" while it doesn't.
         self.full = ""
         # Whether the disk is slow enough for background flushes. Flushing the next segment would block the loop.
         self.is_slow = False
-
-    @property
-    def segment_bytes(self) -> int:
-        """How many bytes of records one segment holds."""
-        return self._segments.segment_bytes - RECORDS_START - END_BYTES
 
     def left_bytes(self, rest_bytes: int) -> int | None:
         """Return how many bytes may be written on a full disk without using the reserve; None if it isn't full.
@@ -63,21 +60,29 @@ class Preallocation:
         )
         return DiskFull(self.full)
 
-    def prepare(self, writes: Sequence[LogWrite], end: Position, limit: int) -> None:
-        """Prepare the segments that `writes` will need. Raises DiskFull if there is no space for them.
+    def prepare(self, writes: Sequence[LogWrite], segment: int, offset: int, limit: int) -> None:
+        """Prepare the segments that `writes` need, if their first record goes to `offset` of `segment`.
 
-        Their first record goes to position `end`, in a segment with space up to offset `limit`.
+        That segment has space up to `limit`. Raises DiskFull if there is no space for further segments, and
+        LimitExceeded for an entry that is larger than a segment.
         """
-        sizes = []
+        sizes: list[int] = []
         for write in writes:
             if write.snapshot is not None:
                 sizes.append(_VALUE_BYTES + len(write.snapshot.configuration))
-            sizes.append(_VALUE_BYTES)
-            sizes.extend([len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in write.entries])
-            sizes.extend([len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in write.repairs])
-        segment, offset = end >> 32, end & 0xFFFF_FFFF
-        if offset + sum(sizes) <= limit:
+            sizes += [
+                _VALUE_BYTES,
+                *[len(each.frame) + RECORD_OVERHEAD_BYTES for each in write.entries + write.repairs],
+            ]
+        if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
             return
+        frame_bytes_max = self.segment_bytes - HEADER_BYTES
+        for write in writes:
+            for entry in write.entries:
+                if len(entry.frame) > frame_bytes_max:
+                    raise LimitExceeded(
+                        f"entry {entry.index} of group {write.group}", len(entry.frame), frame_bytes_max
+                    )
         needed = 0
         for size in sizes:
             if offset + size > limit:

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from zlib import crc32
 
-from aegis_replication.errors import DiskFailed, LimitExceeded
+from aegis_replication.errors import DiskFailed
 from aegis_replication.log import LogWrite, frame_checksum
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.disk_use import DiskUse
@@ -18,7 +18,6 @@ from aegis_replication.storage.preallocation import Preallocation
 from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
-    HEADER_BYTES,
     Body,
     GoneBody,
     HardStateBody,
@@ -61,6 +60,7 @@ class Wal:
         "_to_close",
         "_unflushed",
         "_unwritten",
+        "_writing",
         "current",
         "live",
         "room",
@@ -102,6 +102,7 @@ class Wal:
         self._is_flushing_in_background = False
         # Segments that are full and flushed, and can be closed once no background flush is running.
         self._to_close: list[Segment] = []
+        self._writing = self.using_disk("write the log")
 
     # --- state ---
 
@@ -150,7 +151,7 @@ class Wal:
     @property
     def room_bytes(self) -> int | None:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
-        return self.room.left_bytes(self._limit - self._offset)
+        return self.room.left_bytes(self._limit - self._offset) if self.room.full else None
 
     def append_after(self, chain: Chain, segments: Sequence[int]) -> None:
         """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, ascending."""
@@ -170,14 +171,9 @@ class Wal:
         LimitExceeded, with nothing written, for an entry that is larger than a segment.
         """
         self.check_alive()
-        room = self.room.segment_bytes - HEADER_BYTES
-        for write in writes:
-            for entry in write.entries:
-                if len(entry.frame) > room:
-                    raise LimitExceeded(f"entry {entry.index} of group {write.group}", len(entry.frame), room)
-        with self.using_disk("write the log"):
+        with self._writing:
             if not self._is_gathered:
-                self.room.prepare(writes, self.end, self._limit)
+                self.room.prepare(writes, self.current.id, self._offset, self._limit)
                 for write in writes:
                     self._append(write)
                 self._is_gathered = True
@@ -230,12 +226,7 @@ class Wal:
             self._seed, position, type_, flags, self._flushed, self._last_checksum, body, body_checksum
         )
         self._last_type = type_
-        self._buffers.append(header)
-        if body:
-            self._buffers.append(body)
-        pad = padding(len(body))
-        if pad:
-            self._buffers.append(pad)
+        self._buffers += (header, body, padding(len(body)))
 
     def _enter_next_segment(self) -> None:
         """End the current segment with a record that says so, and continue in the next. A record never lies in two.
@@ -285,7 +276,10 @@ class Wal:
 
     def _sync(self) -> None:
         """Flush every segment with writes that wait for it."""
-        end = self.end
+        end = self.current.id << 32 | self._offset
+        if not (self._unflushed or self._to_close):  # all was written through durable handles
+            self._flushed = end
+            return
         for segment in self._unflushed:
             # The system reports a failed write once to each open file, and a helper that died in its flush may have
             # taken that report with it. So the other handle is asked, not the one that the helper had.
@@ -337,7 +331,7 @@ class Wal:
         self.check_alive()
         if self._last_type == RecordType.MARK and not self._unwritten:
             return
-        with self.using_disk("write the log"):
+        with self._writing:
             self.write_gathered(durable=durable)
             if self._last_type != RecordType.MARK:
                 self.append_record(RecordType.MARK, b"", 0)

@@ -32,7 +32,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
-from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry, read_frame_header
+from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
 from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
 
@@ -321,6 +321,7 @@ def choose_version(mine: Hello, theirs: Hello) -> int:
 _GROUP = Layout("<I")  # its number
 _APPEND = Layout("<IQQQQQI")  # group, term, previous term, previous index, commit, round, entry count
 _APPEND_PACKET = Layout("<IBIQQQQQI")
+_FRAME_LENGTH = Layout(f"<{FRAME_HEADER_BYTES - 8}xI")  # of the payload: the last field before a frame's checksum
 _FOUND = Layout("<IBI")  # length, kind, group
 _INSTALL = Layout("<IBIQQQI")  # length, kind, group, term, offset, total bytes, meta bytes
 
@@ -340,13 +341,13 @@ def _small_encoder(kind: int) -> Callable[[GroupId, Any], bytes]:
 
 def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
     """Return the packet of an append. Entries are sent as the frames that they have in the log."""
+    term, previous, size = message.term, message.previous, _APPEND.size + 1
+    if not message.entries:
+        return _APPEND_PACKET.pack(size, APPEND, group, term, *previous, message.commit, message.round, 0)
     frames = [entry.frame for entry in message.entries]
-    previous = message.previous
-    size = _APPEND.size + 1 + sum(map(len, frames))
-    head = _APPEND_PACKET.pack(
-        size, APPEND, group, message.term, previous[0], previous[1], message.commit, message.round, len(frames)
-    )
-    return b"".join((head, *frames)) if frames else head
+    size += sum(map(len, frames))
+    head = _APPEND_PACKET.pack(size, APPEND, group, term, *previous, message.commit, message.round, len(frames))
+    return b"".join((head, *frames))
 
 
 def _encode_install(group: GroupId, message: InstallSnapshot) -> bytes:
@@ -400,13 +401,13 @@ def _decode_append(body: bytes) -> tuple[GroupId, Message]:
     """Return the append in a packet, whose entries must follow one another."""
     group, term, previous_term, previous_index, commit, round_, count = _APPEND.unpack_from(body)
     entries: list[Entry] = []
-    offset = _APPEND.size
+    offset, end = _APPEND.size, len(body)
     index = previous_index
     for _ in range(count):
-        if len(body) - offset < FRAME_HEADER_BYTES:
-            raise ProtocolError(f"an append of {count} entries ends inside entry {len(entries)}")
-        after = offset + FRAME_HEADER_BYTES + read_frame_header(body, offset).payload_bytes
-        if after > len(body):
+        after = offset + FRAME_HEADER_BYTES
+        if after <= end:
+            after += _FRAME_LENGTH.unpack_from(body, offset)[0]
+        if after > end:
             raise ProtocolError(f"an append of {count} entries ends inside entry {len(entries)}")
         entry = decode_entry(body[offset:after], group=group)
         index += 1
@@ -414,8 +415,8 @@ def _decode_append(body: bytes) -> tuple[GroupId, Message]:
             raise ProtocolError(f"got entry {entry.id}, expected index {index} with a term of at most {term}")
         entries.append(entry)
         offset = after
-    if offset != len(body):
-        raise ProtocolError(f"an append has {len(body) - offset} bytes after its last entry")
+    if offset != end:
+        raise ProtocolError(f"an append has {end - offset} bytes after its last entry")
     return group, AppendEntries(term, EntryId(previous_term, previous_index), commit, round_, tuple(entries))
 
 
@@ -480,11 +481,10 @@ def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
 
     Raises ProtocolError for whatever isn't one, and no other error.
     """
-    decoder = _DECODERS.get(kind)
-    if decoder is None:
+    if kind not in _DECODERS:
         raise ProtocolError(f"packet kind {kind} is not valid between peers")
     try:
-        return decoder(body)
+        return _DECODERS[kind](body)
     except ProtocolError:
         raise
     except Exception as error:  # struct.error, msgspec's errors, an overflow: the bytes are not the protocol's

@@ -8,6 +8,7 @@ flushed.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from math import inf
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._core.replica.events import DiskSpaceChanged
@@ -20,7 +21,7 @@ from aegis_replication.storage.flush import Flusher
 log = logging.getLogger("aegis.node")
 
 _PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
-_GATHER_SECONDS = 0.01  # from a write to the maintenance that follows it, so that one step serves many writes
+_GATHER_SECONDS = 0.01  # from an inline write to the next step of maintenance, which then serves many writes
 _FULL_PAUSE_SECONDS = 0.5  # until a full disk is checked again
 
 
@@ -63,11 +64,12 @@ class LogWork:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
         self._is_marked = False
         if not self._is_maintenance_scheduled:
-            self.schedule_maintenance(_GATHER_SECONDS)
+            self.schedule_maintenance(_GATHER_SECONDS if self._flusher.is_inline else 0.0)
         try:
             return self._backlog.write(writes)
         finally:
-            self._report_free_space()
+            if self._storage.room_bytes != self._backlog.reported_bytes:
+                self._report_free_space()
 
     def _write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage on behalf of the backlog. Return whether everything is flushed."""
@@ -115,7 +117,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_in_background()
-        self.schedule_maintenance(_GATHER_SECONDS)  # segments may have waited for this flush
+        self.schedule_maintenance()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 
@@ -128,8 +130,9 @@ class LogWork:
         While a background flush is running, no mark is due, however long that takes. A timer would fire again and again
         for nothing.
         """
-        is_busy = self._flushing is not None or self._backlog
-        return float("inf") if self._is_marked or is_busy else self._last_write_at + self._quiet_seconds
+        if self._is_marked or self._flushing is not None or self._backlog.waiting:
+            return inf
+        return self._last_write_at + self._quiet_seconds
 
     @property
     def flush_seconds(self) -> float:
@@ -153,7 +156,10 @@ class LogWork:
         """Schedule a step of maintenance after `delay_seconds`, unless one is scheduled already."""
         if not self._is_maintenance_scheduled:
             self._is_maintenance_scheduled = True
-            self._loop.call_later(delay_seconds, self._maintain)
+            if delay_seconds:
+                self._loop.call_later(delay_seconds, self._maintain)
+            else:
+                self._loop.call_soon(self._maintain)
 
     def _maintain(self) -> None:
         """Take one step of the storage's maintenance, and write what waits for space. Schedules the next step."""

@@ -1,9 +1,10 @@
 """The host for the turns of a real node: its clock, transports, log and snapshots."""
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from aegis_replication._base import clock
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
@@ -49,16 +50,21 @@ class TurnHost:
 
     def send_messages(self, effects: Effects) -> None:
         """Send the messages to peers; those of several groups with one write to each peer."""
-        if len(self._engine.replicas) == 1:
-            send = self._peers.send
-            for target, group, message in effects.messages:
-                send(target, wire.encode_message(group, message), bulk=wire.is_bulk(message))
+        if not effects.messages:
             return
-        by_peer: dict[NodeId, list[tuple[bytes, bool]]] = {}
+        has_shards = len(self._engine.replicas) > 1
+        by_peer: defaultdict[NodeId, list[tuple[bytes, bool]]] = defaultdict(list)
+        encoded: tuple[GroupId, wire.PeerMessage] | None = None
+        packet, is_bulk = b"", False
         for target, group, message in effects.messages:
-            by_peer.setdefault(target, []).append((wire.encode_message(group, message), wire.is_bulk(message)))
-        for target, packets in by_peer.items():
-            self._peers.send_all(target, packets)
+            if (group, message) != encoded:  # followers that are up to date get the same append
+                encoded, packet, is_bulk = (group, message), wire.encode_message(group, message), wire.is_bulk(message)
+            if has_shards:
+                by_peer[target].append((packet, is_bulk))
+            else:
+                self._peers.send(target, packet, bulk=is_bulk)
+        for target in by_peer:
+            self._peers.send_all(target, by_peer[target])
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Set the peers and their addresses, and update the peer info sent in handshakes."""

@@ -32,7 +32,7 @@ class FullOnce(Backlog):
     """The first write finds no room."""
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
-        self._waiting.append(writes)
+        self.waiting.append(writes)
         return False
 
 
