@@ -177,6 +177,7 @@ class SessionMachine:
         "_commands",
         "_deep",
         "_idle",
+        "_none_idle_until",
         "_sessions",
         "_sessions_max",
         "inner",
@@ -198,6 +199,8 @@ class SessionMachine:
         self.result_bytes = 0
         self._sessions_max = sessions_max
         self._idle = idle_ms << STAMP_LOGICAL_BITS
+        # No session is idle for too long up to this stamp. A lower bound, which spares most entries the check.
+        self._none_idle_until = 0
         # The least recently used comes first. Invariant: `used` rises along it.
         self._sessions: OrderedDict[SessionId, _Session] = OrderedDict()
         body: Any = Union[(*inner.handlers, None)]
@@ -262,7 +265,8 @@ class SessionMachine:
     def apply_in_steps(self, entry: Entry) -> Steps:
         """Apply an entry in steps; returns a result for each command. See `base.apply_in_steps`."""
         commands = self._decode(entry)
-        yield from self._forget_idle(entry.stamp)
+        if entry.stamp > self._none_idle_until:
+            yield from self._forget_idle(entry.stamp)
         self.inner.begin(entry)
         # Every write passes this loop on every node. So it uses local names, and calls little but the handler.
         handlers, stamp = self.inner.handlers, entry.stamp
@@ -363,6 +367,7 @@ class SessionMachine:
         while self._sessions:
             session = next(iter(self._sessions.values()))
             if session.used >= oldest_kept:
+                self._none_idle_until = session.used + self._idle
                 return
             forgotten += 1 + len(session.results)
             self._forget_oldest()
@@ -457,7 +462,7 @@ class SessionMachine:
 
     def _adopt(self, sessions: OrderedDict[SessionId, _Session]) -> None:
         """Replace all sessions by these."""
-        self._sessions = sessions
+        self._sessions, self._none_idle_until = sessions, 0
         self.result_bytes = sum(session.bytes for session in sessions.values())
 
     def digest(self) -> str:

@@ -70,19 +70,15 @@ class Preallocation:
         for write in writes:
             if write.snapshot is not None:
                 sizes.append(_VALUE_BYTES + len(write.snapshot.configuration))
-            sizes += [
-                _VALUE_BYTES,
-                *[len(each.frame) + RECORD_OVERHEAD_BYTES for each in write.entries + write.repairs],
-            ]
+            entries = write.entries + write.repairs
+            sizes += [_VALUE_BYTES, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
         if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
             return
-        frame_bytes_max = self.segment_bytes - HEADER_BYTES
+        capacity = self.segment_bytes - HEADER_BYTES
         for write in writes:
             for entry in write.entries:
-                if len(entry.frame) > frame_bytes_max:
-                    raise LimitExceeded(
-                        f"entry {entry.index} of group {write.group}", len(entry.frame), frame_bytes_max
-                    )
+                if len(entry.frame) > capacity:
+                    raise LimitExceeded(f"entry {entry.index} of group {write.group}", len(entry.frame), capacity)
         needed = 0
         for size in sizes:
             if offset + size > limit:

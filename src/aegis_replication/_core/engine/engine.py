@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
 
 _SHARDING_KINDS: Final = wire.routed_to("sharding")
+_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle)
 
 
 class ReplicationEngine:
@@ -324,8 +325,10 @@ class ReplicationEngine:
 
     def _replica(self, group: GroupId) -> Replica | None:
         """Return the replica that an event is for, and have `take_effects` look at it; None if there is none."""
-        replica = self.replicas.get(group)
-        if replica is not None and group not in self._dirty:
+        if group not in self.replicas:
+            return None
+        replica = self.replicas[group]
+        if group not in self._dirty:
             self._dirty[group] = replica
             if replica is not self.home:
                 replica.tick(self.now_ms, self._wall_clock.ms)
@@ -366,7 +369,7 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if not isinstance(event.message, (wire.Gossip, Report, Settle)) and (replica := self._replica(event.group)):
+        if not isinstance(event.message, _NOT_FOR_REPLICAS) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:

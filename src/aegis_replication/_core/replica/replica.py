@@ -427,8 +427,13 @@ class Replica:
         if output.changes:
             self._note_role_changes(output, effects)
         # Committed entries are queued before snapshots are dealt with, as none may be taken while some aren't applied.
-        if output.messages or output.write is not None or output.committed:
-            self._pass_on(output, effects)
+        if output.committed:
+            commands.unapplied += output.committed
+        for target, message in output.messages:
+            effects.messages.append((target, self.group, message))
+        if output.write is not None:
+            effects.writes.append(output.write)
+            commands.write_in_flight = output.write.number
         if output.snapshot_targets or output.state_requests or output.chunk_replies or output.received_chunks:
             self.snapshot_flow.on_output(output, self.now_ms, effects)
         if self.sending.transfers:
@@ -477,16 +482,6 @@ class Replica:
         self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
         if self.intake.commands and self.commands.may_propose():
             self.commands.propose(self.now_ms, self.wall_ms)
-
-    def _pass_on(self, output: Output, effects: Effects) -> None:
-        """Hand messages and the write to the host, and committed entries to the machine's queue."""
-        for target, message in output.messages:
-            effects.messages.append((target, self.group, message))
-        if output.write is not None:
-            effects.writes.append(output.write)
-            self.commands.write_in_flight = output.write.number
-        if output.committed:
-            self.commands.unapplied.extend(output.committed)
 
     def _compare_states(self, effects: Effects) -> None:
         """Go on with the comparison of the replicas' states."""

@@ -12,6 +12,7 @@ import msgspec
 
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
@@ -114,6 +115,10 @@ class Node:
         self._started_at = 0.0  # on the node's clock, in seconds
         self._failed: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
 
+        self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
+        # False after a failure, even before `stop` has run. The turn that failed may have lost a write on its way to
+        # the disk. The next turn would write a later one, and its `Persisted` would cover both.
+        self._may_take_turn = False
         self._iterations_to_skip = 0  # of the event loop, before the next turn
         self._is_turn_scheduled = False  # whether the event loop will call `_run_turn` without a timer
         self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
@@ -177,7 +182,7 @@ class Node:
         if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
-        self._phase = Phase.RUNNING
+        self._phase, self._may_take_turn = Phase.RUNNING, True
         if state is not None:
             self._snapshot_work.use_store(state, self._on_store_changed, self._fail)
         try:
@@ -222,7 +227,7 @@ class Node:
         Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping.
         """
         if self._phase is Phase.RUNNING:
-            self._phase = Phase.STOPPED
+            self._phase, self._may_take_turn = Phase.STOPPED, False
             self._stopping = self._loop.create_task(self._stop())
         if self._stopping is not None:
             await asyncio.shield(self._stopping)
@@ -282,6 +287,7 @@ class Node:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
         if self._failed.done():
             return
+        self._may_take_turn = False
         if self._loaded is not None and not self._loaded.done():
             self._failed.set_result(error)
             self._loaded.set_exception(error)  # `start` raises it, and stops
@@ -290,17 +296,8 @@ class Node:
         log.critical("node=%s: stopped by itself: %s", self.id, error, exc_info=is_bug)
         for line in self.engine.recorder.story():
             log.error("story %s", line)
-        self._failed.set_result(error)  # from here on no turn begins: see `_may_take_turn`
+        self._failed.set_result(error)
         self._loop.create_task(self.stop())
-
-    @property
-    def _may_take_turn(self) -> bool:
-        """Whether a turn may begin. After a failure none may, although `stop` has yet to run.
-
-        The turn that failed may have lost a write on its way to the disk. The next turn would write a later one, and
-        its `Persisted` would cover both: a promise about something that was never written.
-        """
-        return self._phase is Phase.RUNNING and not self._failed.done()
 
     # --- events from peers and clients ---
 
@@ -423,19 +420,23 @@ class Node:
 
     def _take_turn(self) -> None:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
-        turn = self._turn
+        turn, configurations = self._turn, self.engine.home.raft.configurations
         self.turns += 1
         started_ms = now_ms()
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
-        self._follow_rules()  # a follower's change with events, a leader's with requests
-        turn.take_requests(started_ms + _CLIENTS_MS_MAX)
-        self._follow_rules()
+        if configurations.current is not self._followed:  # a follower's changes with events, a leader's with requests
+            self._follow_rules()
+        if turn.from_clients:
+            turn.take_requests(started_ms + _CLIENTS_MS_MAX)
+            if configurations.current is not self._followed:
+                self._follow_rules()
         turn.carry_out()
         if turn.has_more:
             self._schedule_turn()
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
         self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
-        self._drain.end_if_transferred()
+        if self._drain.has_begun:
+            self._drain.end_if_transferred()
         if self._catalog_notifications is not None:
             self._catalog_notifications.check()
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
@@ -445,7 +446,8 @@ class Node:
 
     def _follow_rules(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
-        if self._settings.replicated is not self._settings.configurations.current.settings:
+        self._followed = self.engine.home.raft.configuration
+        if self._settings.replicated is not self._followed.settings:
             self._settings.apply()
         if self.guard.follow_rules():
             self._turn.send_back("the access rules have changed: ask again")

@@ -15,20 +15,19 @@ log = logging.getLogger("aegis.node")
 class NodeSettings:
     """Applies the settings to a node's machines and client ports. Like members, they take effect when appended."""
 
-    __slots__ = ("_effective", "_engine", "_explicit", "_options", "_ports", "configurations", "replicated")
+    __slots__ = ("_effective", "_engine", "_explicit", "_options", "_ports", "replicated")
 
     def __init__(self, options: NodeOptions, engine: ReplicationEngine, ports: Sequence[ClientPort]) -> None:
         self._options, self._engine = options, engine
         self._ports = [port for port in ports if isinstance(port, ReportsSettings)]
         self._explicit = merged(options.introduction.settings, ClusterSettings(options.consistency_level))
         self._effective = DEFAULT_SETTINGS
-        self.configurations = engine.home.raft.configurations
         self.replicated: ClusterSettings | None = None  # the cluster's settings at the last `apply`
         self.apply()
 
     def apply(self) -> None:
         """Apply the settings of the current configuration."""
-        self.replicated = self.configurations.current.settings
+        self.replicated = self._engine.home.raft.configuration.settings
         before, now = self._effective, merged(self._explicit, self.replicated, DEFAULT_SETTINGS)
         if now == before:
             return

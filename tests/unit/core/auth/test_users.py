@@ -289,10 +289,12 @@ async def test_an_update_of_an_object_that_is_sent_again_as_the_rules_change_cou
         changes = [True]
 
         def follow_rules() -> bool:
+            node._followed = None  # as if each turn brought a new configuration
             is_back = any(request.kind == wire.OBJECT_UPDATE for request in node._turn.from_clients)
             return bool(is_back and changes and changes.pop())
 
         monkeypatch.setattr(node.guard, "follow_rules", follow_rules)
+        node._followed = None
         await unanswered
 
         assert (changes, await counter.value()) == ([], 2)
