@@ -7,7 +7,7 @@ from aegis_replication._core.transactions.commands import Commit, Decide, Forget
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard, ShardMap, token_of
-from aegis_replication.state_machine.commands import keys_of
+from aegis_replication.state_machine.commands import Put, keys_of
 
 _TWO_PHASE: Final = frozenset((Prepare, Commit, Decide, Resolve, Forget))
 
@@ -20,7 +20,7 @@ def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Ca
         if type(body) is Prepare and (primary := primary_of(body.transaction)) not in catalog.placements:
             return f"shard {primary}, the primary shard of this transaction, isn't known here yet: send again"
     strategy = catalog.sharding.strategy
-    for key in () if body is None else keys_of(body):
+    for key in (body.key,) if type(body) is Put else () if body is None else keys_of(body):
         token = token_of(strategy, key)
         if token < shard.start or (shard.end is not None and token >= shard.end):
             owner = ShardMap(strategy, catalog.shards).shard_for_key(key).id

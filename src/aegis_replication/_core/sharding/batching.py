@@ -24,11 +24,13 @@ _ENOUGH_BYTES: Final = 256 * 1024
 class Batching:
     """The commands of one node that their shards' replicas haven't been given yet."""
 
-    __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands")
+    __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands", "count", "due_ms")
 
     def __init__(self) -> None:
         self.commands: list[Requested] = []
-        self._size_bytes = 0
+        self.count = self._size_bytes = 0
+        # When the commands are to be taken; infinite if there are none.
+        self.due_ms = inf
         # The pause ends at this time, or with so many commands.
         self._until_ms = -inf
         self._enough = 0
@@ -36,18 +38,14 @@ class Batching:
     def add(self, command: Requested) -> None:
         """Keep a command until `due_ms`."""
         self.commands.append(command)
+        self.count += 1
         self._size_bytes += len(command.body)
-
-    @property
-    def due_ms(self) -> float:
-        """When the commands are to be taken; infinite if there are none."""
-        if not self.commands:
-            return inf
-        return -inf if len(self.commands) >= self._enough or self._size_bytes >= _ENOUGH_BYTES else self._until_ms
+        self.due_ms = -inf if self.count >= self._enough or self._size_bytes >= _ENOUGH_BYTES else self._until_ms
 
     def take(self) -> list[Requested]:
         """Remove and return all commands, in the order in which they came."""
-        commands, self.commands, self._size_bytes = self.commands, [], 0
+        commands, self.commands = self.commands, []
+        self.count, self._size_bytes, self.due_ms = 0, 0, inf
         return commands
 
     def begin_pause(self, under_way: Iterable[int], now_ms: float) -> None:

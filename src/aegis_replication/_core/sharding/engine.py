@@ -159,7 +159,7 @@ class ShardedEngine(ReplicationEngine):
         self._resolver.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
-            if isinstance(replica, ShardReplica):
+            if type(replica) is ShardReplica:
                 if replica.has_split:  # a period begins, to report it and to bootstrap the new shard if that is known
                     replica.has_split, self._next_period_ms = False, self.now_ms
                 if replica.has_new_members:
@@ -293,8 +293,8 @@ class ShardedEngine(ReplicationEngine):
 
     def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
         """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""
-        configuration, told = replica.raft.configuration, self._peer_infos.get(peer)
-        incarnation = told.incarnation if told else 0
+        configuration = replica.raft.configurations.current
+        incarnation = self._peer_infos[peer].incarnation if peer in self._peer_infos else 0
         if configuration.incarnations.get(peer, incarnation) == incarnation:
             return False
         row = self.catalog.nodes.get(peer)
@@ -305,7 +305,7 @@ class ShardedEngine(ReplicationEngine):
         """Have a client's request checked against the catalog, and answered."""
         if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
             self._batching.add(event)
-            if len(self._batching.commands) >= _BATCHED_MAX:
+            if self._batching.count >= _BATCHED_MAX:
                 self._dispatch_batched()
         elif event.kind == wire.SHARD_BACKUP:
             self.backups.on_request(event.body, (event.connection, event.number), self.now_ms, self._effects.replies)

@@ -84,13 +84,14 @@ class ShardReplica(Replica):
 
     def on_routed(self, event: Requested, effects: Effects) -> None:
         """Take a request whose body begins with the generation in its client's map. Raises InvalidArgument."""
-        caller, shard = (event.connection, event.number), self._placement.shard
+        shard = self._saved.catalog.placements[self.group].shard
         generation = int.from_bytes(event.body[: wire.GENERATION.size], "little")
         body = event.body[wire.GENERATION.size :]
-        newest = max(self._generation, shard.generation)  # the state or the catalog may lag
-        if generation == self._generation == newest:
-            self.on_request(Requested(*caller, event.kind, event.group, body), effects)
-        elif not 0 < generation < newest:
+        if generation == self._generation >= shard.generation:
+            self.on_request(Requested(event.connection, event.number, event.kind, event.group, body), effects)
+            return
+        caller = (event.connection, event.number)
+        if not 0 < generation < max(self._generation, shard.generation):  # the state or the catalog may lag
             effects.replies.append(reply_with(caller, wire.MOVED, [shard]))
         elif event.kind != wire.COMMAND:
             effects.replies.append(reply_with(caller, *WAS_SPLIT))

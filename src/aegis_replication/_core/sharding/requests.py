@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Routes, decode_management
@@ -13,7 +14,7 @@ from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.shard.map import ShardMap
+from aegis_replication.shard.map import Shard, ShardMap
 
 _GROUP_KINDS: Final = wire.routed_to("group")
 
@@ -21,16 +22,18 @@ _GROUP_KINDS: Final = wire.routed_to("group")
 class ShardRequests:
     """Answers requests for routes, and passes others on to the manager or to a replica."""
 
-    __slots__ = ("_home", "_manager", "_map", "_revision")
+    __slots__ = ("_home", "_manager", "_map", "_revision", "_shards")
 
     def __init__(self, home: Replica, manager: Manager) -> None:
         self._home, self._manager = home, manager
         self._map: ShardMap | None = None
         self._revision = 0
+        self._shards: dict[GroupId, Shard] = {}
 
     def set_catalog(self, catalog: Catalog) -> None:
         """Route by this catalog from now on."""
         self._map, self._revision = ShardMap(catalog.sharding.strategy, catalog.shards), catalog.revision
+        self._shards = {shard.id: shard for shard in self._map}
 
     def on_cluster_request(self, event: Requested, effects: Effects) -> None:
         """Take a request that is about the cluster, not about one shard."""
@@ -65,10 +68,9 @@ class ShardRequests:
 
     def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:
         """Give a request to `replica`. If there is none, answer MOVED."""
-        caller, body = (event.connection, event.number), event.body
-        shard = None if self._map is None else self._map.get(event.group)
+        caller, body, shard = (event.connection, event.number), event.body, self._shards.get(event.group)
         try:
-            if shard is None or not isinstance(replica, ShardReplica):
+            if shard is None or type(replica) is not ShardReplica:
                 effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind in _GROUP_KINDS:
                 if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):

@@ -44,7 +44,7 @@ class Splitter:
         self.is_draining = False
         if placement.shard.generation != state.generation or replica.commands.pauses or not replica.raft.may_propose:
             return False
-        if replica.raft.configuration.needs_lift:
+        if replica.raft.configurations.current.needs_lift:
             return False  # a new shard would inherit the revision from before the lift
         if state.split_off is not None:
             return is_handed_over(replica, catalog) and self._propose(Release())
