@@ -134,7 +134,7 @@ def test_a_recovered_group_goes_on_in_the_format_that_it_wrote(root):
 def test_a_group_of_a_later_format_is_not_recovered_by_this_program(root, monkeypatch):
     monkeypatch.setattr("aegis_replication.log.frames.FORMAT_HIGHEST", FORMAT_HIGHEST - 1)
 
-    with pytest.raises(IncompatibleVersion, match=f"format {FORMAT_HIGHEST}.*knows 1 to {FORMAT_HIGHEST - 1}"):
+    with pytest.raises(IncompatibleVersion, match=f"format {FORMAT_HIGHEST}.*supports 1 to {FORMAT_HIGHEST - 1}"):
         recovered(root / "n1")
 
 
