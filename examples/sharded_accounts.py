@@ -6,6 +6,7 @@ python examples/sharded_accounts.py [ACCOUNTS]  # 500 by default; try 100000
 import asyncio
 import sys
 import time
+from collections.abc import Awaitable, Callable
 
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
@@ -22,7 +23,7 @@ class Account(aegis.StateMachine):
         return self.balance
 
 
-async def for_all(label: str, call) -> set[int]:
+async def for_all(label: str, call: Callable[[str], Awaitable[int]]) -> set[int]:
     """Call for each name, 500 at a time. Print the rate, and return the distinct results."""
     results, began = set(), time.perf_counter()
     for first in range(0, len(NAMES), 500):

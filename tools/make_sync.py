@@ -40,9 +40,11 @@ FILES = {
 }
 # Modules that use only the public async API. Each is translated as a whole, so the user's code runs in its own thread.
 TRANSLATED = {
-    "_client.collections.collection": "sync.collections.collection",
-    "_client.collections.streams": "sync.collections.streams",
-    "_client.collections.views": "sync.collections.views",
+    "_client/collections/collection.py": "sync/collections/collection.py",
+    "_client/collections/streams.py": "sync/collections/streams.py",
+    "_client/collections/views.py": "sync/collections/views.py",
+    "_client/objects/signatures.py": "sync/_object_methods.py",
+    "_client/objects/signatures.pyi": "sync/_object_methods.pyi",
 }
 STUB = "sync/__init__.pyi"
 SUBJECTS = {
@@ -74,6 +76,9 @@ TWINS = {
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",
 }
+
+# The class of the proxy that each method returns. Type checkers see the user's class instead.
+PROXIES = {"instance": "InstanceProxy", "machine": "MachineProxy"}
 
 # Methods that call the user's code, which is to run in the caller's thread: their bodies are copied without `await`.
 # Each comes with what its body needs.
@@ -109,25 +114,25 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 def make() -> dict[Path, str]:
     """The files and their text, formatted."""
     files = {STUB: make_stub()} | {name: make_file(name) for name in FILES}
-    files |= {file_of(target): translate(source) for source, target in TRANSLATED.items()}
+    files |= {target: translate(source) for source, target in TRANSLATED.items()}
     return {PACKAGE / name: text for name, text in files.items()}
 
 
-def file_of(module: str) -> str:
-    """Return the path of `module` within the package."""
-    return f"{module.replace('.', '/')}.py"
+def module_of(file: str) -> str:
+    """Return the name of the module in `file`, a path within the package."""
+    return f"aegis_replication.{file.rpartition('.')[0].replace('/', '.')}"
 
 
-def translate(module: str) -> str:
-    """Return the text of `module` without `await`, and with the blocking twins in place of the async classes."""
-    subject, _, text = (PACKAGE / file_of(module)).read_text(encoding="utf-8").partition("\n")
+def translate(file: str) -> str:
+    """Return the text of `file` without `await`, and with the blocking twins in place of the async classes."""
+    subject, _, text = (PACKAGE / file).read_text(encoding="utf-8").partition("\n")
     for source, target in TRANSLATED.items():
-        text = text.replace(source, target)
+        text = text.replace(module_of(source), module_of(target))
     for name, home in TWINS.items():
         text = re.sub(rf"from \S+ import {name}\n", f"from {home} import {name}\n", text)
     for pattern, replacement in (*WORDS, (r"__a(enter|exit|iter|next)__", r"__\1__"), ("AsyncIterator", "Iterator")):
         text = re.sub(pattern, replacement, text)
-    return formatted(file_of(TRANSLATED[module]), HEAD.format(subject=subject.strip('"'), imports=text.strip()))
+    return formatted(TRANSLATED[file], HEAD.format(subject=subject.strip('"'), imports=text.strip()))
 
 
 def make_stub() -> str:
@@ -137,13 +142,19 @@ def make_stub() -> str:
     imports = [
         f"{package.import_of(name) or f'from aegis_replication import {name}'} as {name}"
         for name in Source("__init__").constant("_HOMES")
-        if name not in async_only
+        if name not in (*async_only, *PROXIES.values())
+    ]
+    imports += [
+        "from typing import Annotated, Any, TypeAlias",
+        "from typing_extensions import TypeVar",
+        '_M = TypeVar("_M", bound=StateMachine, default=Any)',
+        *(f'{name}: TypeAlias = Annotated[_M, "a proxy"]' for name in PROXIES.values()),
     ]
     return formatted(STUB, HEAD.format(subject="The public list, for type checkers.", imports="\n".join(imports)))
 
 
 def make_file(name: str) -> str:
-    writer = Writer(f"aegis_replication.{name.removesuffix('.py').replace('/', '.')}")
+    writer = Writer(module_of(name))
     parts = [writer.twin(each, module) for each, module in FILES[name]]
     head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(writer.imports()))
     return formatted(name, head + "\n\n" + "\n\n\n".join(parts) + "\n")
@@ -271,6 +282,10 @@ class Writer:
             return f"{there}({arguments})\n        return self"
         if returns == "Self":
             return f"self._thread.call({there}({arguments}))\n        return self"
+        if proxy := PROXIES.get(method.name):
+            self.need_twins([proxy])
+            self.needed.add("from typing import cast")
+            return f"return cast({returns!r}, {proxy}.around({there}({arguments}), self._thread))"
         if (twin := returns.partition("[")[0]) in TWINS:
             self.need_twins([twin])
             inner = f"{there}({arguments})"
@@ -306,7 +321,7 @@ class Source:
 
     def __init__(self, module: str) -> None:
         self.module = f"aegis_replication.{module}"
-        self.tree = ast.parse((PACKAGE / file_of(module)).read_text(encoding="utf-8"))
+        self.tree = ast.parse((PACKAGE / f"{module.replace('.', '/')}.py").read_text(encoding="utf-8"))
         package, _, self.alias = self.module.rpartition(".")
         self.alias_import = f"from {package} import {self.alias}"
 
@@ -372,7 +387,7 @@ def docstring(node: Function | ast.ClassDef, depth: int) -> str:
 
 def for_blocking(annotation: str) -> str:
     annotation = re.sub(r"\bAwaitable\[(\w+)\]", r"\1", re.sub(r"^'(.*)'$", r"\1", annotation))
-    return annotation.replace("AsyncIterator", "Iterator")
+    return annotation.replace("AsyncIterator", "Iterator").replace("AsyncProxy", "BlockingProxy")
 
 
 def copied(method: Function) -> str:

@@ -1,5 +1,9 @@
 """The public list, for type checkers; `__init__.py` loads the same names at their first use."""
 
+from typing import Any, TypeAlias
+
+from typing_extensions import TypeVar
+
 from aegis_replication import cluster as cluster
 from aegis_replication import config as config
 from aegis_replication import crdt as crdt
@@ -18,6 +22,9 @@ from aegis_replication import testing as testing
 from aegis_replication import transaction as transaction
 from aegis_replication import transport as transport
 from aegis_replication import vector_clock as vector_clock
+from aegis_replication._base.options import ObjectLevel as ObjectLevel
+from aegis_replication._base.options import ReadLevel as ReadLevel
+from aegis_replication._base.options import WriteLevel as WriteLevel
 from aegis_replication._client.batch import WriteBatch as WriteBatch
 from aegis_replication._client.client import Client as Client
 from aegis_replication._client.client import NodeStatus as NodeStatus
@@ -36,8 +43,6 @@ from aegis_replication._client.locks.election import Election as Election
 from aegis_replication._client.locks.election import Leader as Leader
 from aegis_replication._client.locks.lock import Held as Held
 from aegis_replication._client.locks.lock import Lock as Lock
-from aegis_replication._client.machines import InstanceProxy as InstanceProxy
-from aegis_replication._client.machines import MachineProxy as MachineProxy
 from aegis_replication._client.objects.handle import ObjectHandle as ObjectHandle
 from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot
 from aegis_replication._client.watch.mirror import Mirror as Mirror
@@ -110,3 +115,8 @@ from aegis_replication.transport.tls import Tls as Tls
 from aegis_replication.vector_clock import VectorClock as VectorClock
 
 __version__: str
+
+# state_machine/_user/signatures.py explains why a proxy has the type of its class.
+_M = TypeVar("_M", bound=StateMachine, default=Any)
+InstanceProxy: TypeAlias = type[_M]
+MachineProxy: TypeAlias = type[_M]

@@ -44,7 +44,11 @@ def test_both_apis_offer_the_same_names() -> None:
         "TransactionCoordinator",
     }
     assert {"Transaction", "WriteBatch", "ObjectHandle", "MachineProxy"} <= twins
-    assert [each for each in shared if any(map(inspect.iscoroutinefunction, [each, *vars(each).values()]))] == []
+    assert [
+        each
+        for each in shared
+        if any(map(inspect.iscoroutinefunction, [each, *getattr(each, "__dict__", {}).values()]))
+    ] == []
     with pytest.raises(AttributeError, match="RaftNode has no blocking form"):
         sync.RaftNode  # noqa: B018
 
@@ -60,8 +64,9 @@ def test_type_checkers_are_told_the_same_list() -> None:
     stub = ast.parse((PACKAGE / "__init__.pyi").read_text(encoding="utf-8"))
 
     told = {alias.asname for node in stub.body if isinstance(node, ast.ImportFrom) for alias in node.names}
+    declared = {node.target.id for node in stub.body if isinstance(node, ast.AnnAssign)}
 
-    assert told | {"__version__"} == set(dir(aegis_replication))
+    assert (told | declared) - {None} == set(dir(aegis_replication))
 
 
 def test_importing_the_package_loads_none_of_its_parts() -> None:

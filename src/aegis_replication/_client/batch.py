@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Self
 
+from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike
 from aegis_replication.errors import InvalidArgument
@@ -89,7 +90,7 @@ class WriteBatch:
         self._operations.append(DeleteRange(first, prefix_end(first)))
         return self
 
-    async def commit(self, *, consistency: str | None = None, timeout: float | None = None) -> BatchResult:
+    async def commit(self, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> BatchResult:
         """Apply the batch atomically if all its conditions hold.
 
         If the batch was applied, the result is truthy, and `results` has the new version for a put, the previous

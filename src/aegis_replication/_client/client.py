@@ -15,6 +15,7 @@ import msgspec
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import in_children, keep_inherited
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
+from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.users import UsersClient
 from aegis_replication._client.arguments import (
@@ -37,6 +38,7 @@ from aegis_replication._client.coordination import CoordinationClient
 from aegis_replication._client.guards import Guards, LeaseLike
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.leases.renewal import Renewals
+from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import Refusal
 from aegis_replication._client.rpc.endpoints import parse_endpoints
@@ -257,7 +259,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         *,
         ttl: float | None = None,
         lease: LeaseLike | None = None,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
         """Set `key` to `value`, and return the key's new version.
@@ -280,8 +282,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self,
         key: Text,
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> KeyValue | None:
@@ -309,8 +311,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self,
         keys: Iterable[Text],
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Found:
@@ -333,12 +335,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         seconds = await self._route(name, timeout)
         return await (self._shards or self._home).get_many(names, reading, seconds, name)
 
-    async def delete(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
+    async def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
         version: int = await self._write(Delete(text_key(key)), consistency, timeout)
         return version
 
-    async def take(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> KeyValue | None:
+    async def take(
+        self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
+    ) -> KeyValue | None:
         """Remove `key`, and return the value and version that it had; None if it was absent."""
         name = text_key(key)
         item: Item | None = await self._write(Take(name), consistency, timeout)
@@ -353,7 +357,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         expect_version: int | None = None,
         ttl: float | None = None,
         lease: LeaseLike | None = None,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> Swap:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
@@ -385,7 +389,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return swap
 
     async def increment(
-        self, key: Text, by: int = 1, *, consistency: str | None = None, timeout: float | None = None
+        self, key: Text, by: int = 1, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
@@ -405,8 +409,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         limit: int = 1_000,
         cursor: bytes | None = None,
         reverse: bool = False,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page:
@@ -432,8 +436,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         end: Text | None = None,
         limit: int = 1_000,
         reverse: bool = False,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[KeyValue]:
@@ -468,8 +472,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -485,7 +489,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 0,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
         """Remove the keys of a range, and return how many there were.
@@ -556,7 +560,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         operations: Iterable[Operation],
         conditions: Iterable[Condition] = (),
         *,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> BatchResult:
         """Apply `operations` atomically and in order if all `conditions` hold. `batch` is more convenient.
@@ -637,7 +641,17 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     # --- objects ---
 
-    def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> "ObjectHandle":
+    @overload
+    def crdt(
+        self, name: str, kind: type[Kind], *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> "ObjectHandle[Kind]": ...
+    @overload
+    def crdt(
+        self, name: str, kind: str, *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> "ObjectHandle[Any]": ...
+    def crdt(
+        self, name: str, kind: type | str, *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> "ObjectHandle[Any]":
         """Return a handle to the object `name`, whose type `kind` is from `aegis_replication.crdt`.
 
             visits = db.crdt("visits", PNCounter)
@@ -667,7 +681,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return await list_objects(self._object_calls, prefix, limit, node, seconds)
 
     async def export_crdts(
-        self, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+        self, *, consistency: ObjectLevel = "quorum", node: str | None = None, timeout: float | None = None
     ) -> bytes:
         """Return a snapshot of one node's CRDT objects, for `import_crdts`. `timeout` applies to each step.
 
@@ -679,7 +693,12 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return await export_objects(self._object_calls, consistency, node, seconds)
 
     async def import_crdts(
-        self, export: bytes, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+        self,
+        export: bytes,
+        *,
+        consistency: ObjectLevel = "quorum",
+        node: str | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Merge an export from any cluster into this one, and return the number of objects in it.
 

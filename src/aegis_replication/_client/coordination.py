@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import Text, key_range, seconds_of, whole
 from aegis_replication._client.guards import ttl_ms_of
 from aegis_replication._client.leases.lease import Lease
@@ -91,7 +92,7 @@ class CoordinationClient:
         return await time_to_live(await self._topology("ttl", timeout), name)
 
     async def touch(
-        self, key: Text, ttl: float | None, *, consistency: str | None = None, timeout: float | None = None
+        self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
         """Let `key` expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 

@@ -1,9 +1,10 @@
 """The methods of Client that call replicated classes and their instances."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_of
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
 from aegis_replication._client.rpc.exchange import Exchange
@@ -18,6 +19,7 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
 )
 from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, StateMachine, call
+from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
 from aegis_replication.state_machine.commands import Page, Range, encode_query, text_key
 
 _NO_KEY: Final = b""
@@ -37,15 +39,14 @@ class InstancesClient:
         cls: type[M],
         key: Text,
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
-    ) -> InstanceProxy[M]:
+    ) -> AsyncProxy[M]:
         """Return an object with the commands and queries of the instance `key` of `cls`, one of the nodes' `machines`.
 
             balance = await db.instance(Account, "ada").deposit(5)
-            balance = await db.instance(Account, "ada").call(Account.deposit, 5)  # the same, fully typed
 
         The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
         state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
@@ -54,11 +55,12 @@ class InstancesClient:
         """
         target = (class_name_of(cls), text_key(key))
         options: dict[str, Any] = {"consistency": consistency, "replica": replica, "max_staleness": max_staleness}
-        return InstanceProxy(
+        proxy: InstanceProxy[M] = InstanceProxy(
             cls,
             partial(self._call_instance, *target, timeout=timeout),
             partial(self._query_instance, *target, timeout=timeout, **options),
         )
+        return cast("AsyncProxy[M]", proxy)
 
     async def instances(
         self,
@@ -68,8 +70,8 @@ class InstancesClient:
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 1_000,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[bytes]:
@@ -91,12 +93,12 @@ class InstancesClient:
             cursor = page.cursor
 
     async def delete_instance(
-        self, cls: type[StateMachine], key: Text, *, consistency: str | None = None, timeout: float | None = None
+        self, cls: type[StateMachine], key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> bool:
         """Remove an instance, and return whether it existed. A later command creates it again in the initial state."""
         return bool(await self._write(DeleteInstance(class_name_of(cls), text_key(key)), consistency, timeout))
 
-    def machine(self, cls: type[StateMachine]) -> MachineProxy:
+    def machine(self, cls: type[M]) -> AsyncProxy[M]:
         """Return an object with the commands and queries of `cls`, a StateMachine class that the nodes replicate.
 
             shop = db.machine(Inventory)
@@ -105,27 +107,30 @@ class InstancesClient:
         Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
         If `cls` is one of the nodes' `machines`, the object stands for its instance with the empty key.
         """
-        return MachineProxy(cls, partial(self._run, cls, COMMAND_KIND), partial(self._run, cls, QUERY_KIND))
+        command, query = partial(self._run, cls, COMMAND_KIND), partial(self._run, cls, QUERY_KIND)
+        return cast("AsyncProxy[M]", MachineProxy(cls, command, query))
 
-    async def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+    async def call(
+        self, method: MethodCall[Any, ..., R, Any], *args: Any, timeout: float | None = None, **kwargs: Any
+    ) -> R:
         """Run a @command of a replicated StateMachine class, and return its result.
 
             is_reserved = await db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
 
         If the command raises, the state is unchanged and CommandFailed is raised.
         """
-        return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
+        return cast(R, await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs))
 
     async def query(
         self,
-        method: Callable[..., Any],
+        method: MethodCall[Any, ..., R, Any],
         *args: Any,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
         **kwargs: Any,
-    ) -> Any:
+    ) -> R:
         """Run a @query of a replicated StateMachine class, and return its result.
 
             count = await db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
@@ -133,7 +138,7 @@ class InstancesClient:
         The options are those of `get`. Raises CommandFailed if the query raised.
         """
         kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
-        return await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs)
+        return cast(R, await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs))
 
     async def _run(
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any

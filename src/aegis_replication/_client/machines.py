@@ -2,15 +2,13 @@
 
 from collections.abc import Awaitable, Callable
 from inspect import getattr_static
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, TypeVar
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._user.api import COMMAND_KIND, Method, StateMachine, method_of
 
 Ask = Callable[..., Awaitable[Any]]
 M = TypeVar("M", bound=StateMachine)
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 def marked(function: Any, *, kind: str) -> Method:
@@ -50,10 +48,11 @@ def class_of(method: Any) -> type:
     return owners.pop()
 
 
-class MachineProxy:
+class MachineProxy(Generic[M]):
     """The commands and queries of a replicated class as methods to await. `Client.machine` makes one.
 
     Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
+    Unless the class has its own `call`, `call(Class.method, *args)` runs a method that is given as a value.
     """
 
     __slots__ = ("_call", "_class", "_query")
@@ -64,6 +63,8 @@ class MachineProxy:
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         function = getattr(self._class, name, None)
+        if function is None and name == "call":
+            return self._run
         if not callable(function) or name.startswith("_"):
             raise AttributeError(f"{self._class.__qualname__} has no command or query {name!r}")
         method = method_of(function)
@@ -79,23 +80,17 @@ class MachineProxy:
     def __dir__(self) -> list[str]:
         return [name for name in dir(self._class) if hasattr(getattr_static(self._class, name), "__aegis_kind__")]
 
-
-class InstanceProxy(MachineProxy, Generic[M]):
-    """The commands and queries of one instance as methods to await. `Client.instance` makes one."""
-
-    __slots__ = ()
-
-    async def call(self, method: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a @command or @query of the instance. Type checkers verify the arguments and know the result.
-
-            balance = await db.instance(Account, "ada").call(Account.deposit, 5)
-
-        Raises InvalidArgument if `method` belongs to another class, and CommandFailed if the method raises.
-        """
+    async def _run(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a @command or @query. Raises InvalidArgument if `method` belongs to another class."""
         name = getattr(method, "__name__", "")
         if not any(vars(owner).get(name) is method for owner in self._class.__mro__) or not name:
             raise InvalidArgument(
                 f"{method!r} is not a method of {self._class.__qualname__}: give a method of that class"
             )
-        result: R = await self.__getattr__(name)(*args, **kwargs)
-        return result
+        return await self.__getattr__(name)(*args, **kwargs)
+
+
+class InstanceProxy(MachineProxy[M]):
+    """The commands and queries of one instance as methods to await. `Client.instance` makes one."""
+
+    __slots__ = ()

@@ -63,7 +63,7 @@ class PlacementBase(Generic[View]):
     algorithm: ClassVar[str]
     # If false, weights other than 1 are rejected.
     accepts_weights: ClassVar[bool] = False
-    position_bits: ClassVar[int] = POSITION_BITS
+    position_bits: int = POSITION_BITS  # not a ClassVar, which pyright wouldn't match with the protocol Placement
 
     def __init__(self, nodes: Nodes, function: str | HashFunction) -> None:
         self._function = hash_function(function)

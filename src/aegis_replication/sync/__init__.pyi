@@ -3,6 +3,10 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+from typing import Annotated, Any, TypeAlias
+
+from typing_extensions import TypeVar
+
 from aegis_replication import AegisError as AegisError
 from aegis_replication import BatchResult as BatchResult
 from aegis_replication import Change as Change
@@ -41,12 +45,14 @@ from aegis_replication import NotAnInteger as NotAnInteger
 from aegis_replication import NotEnoughNodes as NotEnoughNodes
 from aegis_replication import NotEverywhere as NotEverywhere
 from aegis_replication import NotLeader as NotLeader
+from aegis_replication import ObjectLevel as ObjectLevel
 from aegis_replication import ORSet as ORSet
 from aegis_replication import OutcomeUnknown as OutcomeUnknown
 from aegis_replication import Overloaded as Overloaded
 from aegis_replication import Page as Page
 from aegis_replication import PermissionDenied as PermissionDenied
 from aegis_replication import RaftConfig as RaftConfig
+from aegis_replication import ReadLevel as ReadLevel
 from aegis_replication import Refused as Refused
 from aegis_replication import RendezvousHash as RendezvousHash
 from aegis_replication import Retryable as Retryable
@@ -61,6 +67,7 @@ from aegis_replication import TwoPhaseCommit as TwoPhaseCommit
 from aegis_replication import Unauthenticated as Unauthenticated
 from aegis_replication import Unavailable as Unavailable
 from aegis_replication import VectorClock as VectorClock
+from aegis_replication import WriteLevel as WriteLevel
 from aegis_replication import WrongIdentity as WrongIdentity
 from aegis_replication import WrongObjectType as WrongObjectType
 from aegis_replication import command as command
@@ -82,11 +89,13 @@ from aegis_replication.sync.locks import Election as Election
 from aegis_replication.sync.locks import Held as Held
 from aegis_replication.sync.locks import Lease as Lease
 from aegis_replication.sync.locks import Lock as Lock
-from aegis_replication.sync.machines import InstanceProxy as InstanceProxy
-from aegis_replication.sync.machines import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
 from aegis_replication.sync.transactions import Snapshot as Snapshot
 from aegis_replication.sync.transactions import Transaction as Transaction
 from aegis_replication.sync.transactions import WriteBatch as WriteBatch
 from aegis_replication.sync.watch import Mirror as Mirror
 from aegis_replication.sync.watch import Watch as Watch
+
+_M = TypeVar("_M", bound=StateMachine, default=Any)
+InstanceProxy: TypeAlias = Annotated[_M, "a proxy"]
+MachineProxy: TypeAlias = Annotated[_M, "a proxy"]

@@ -5,10 +5,11 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Self, overload
+from typing import Any, Self, cast, overload
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
+from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client import client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication._client.client import NamesAndTypes
@@ -16,6 +17,7 @@ from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike
 from aegis_replication._client.machines import M
+from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
@@ -24,6 +26,7 @@ from aegis_replication._client.transactions.unresolved import UnsettledTransacti
 from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient
@@ -52,26 +55,28 @@ class InstancesClient:
         cls: type[M],
         key: Text,
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
-    ) -> InstanceProxy[M]:
+    ) -> BlockingProxy[M]:
         """Return an object with the commands and queries of the instance `key` of `cls`, one of the nodes' `machines`.
 
             balance = db.instance(Account, "ada").deposit(5)
-            balance = db.instance(Account, "ada").call(Account.deposit, 5)  # the same, fully typed
 
         The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
         state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
 
         A call raises CommandFailed if the method raises, and InvalidCommand if a node lacks the class.
         """
-        return InstanceProxy.around(
-            self._inner.instance(
-                cls, key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+        return cast(
+            "BlockingProxy[M]",
+            InstanceProxy.around(
+                self._inner.instance(
+                    cls, key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+                ),
+                self._thread,
             ),
-            self._thread,
         )
 
     def instances(
@@ -82,8 +87,8 @@ class InstancesClient:
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 1000,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Iterator[bytes]:
@@ -103,12 +108,12 @@ class InstancesClient:
         )
 
     def delete_instance(
-        self, cls: type[StateMachine], key: Text, *, consistency: str | None = None, timeout: float | None = None
+        self, cls: type[StateMachine], key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> bool:
         """Remove an instance, and return whether it existed. A later command creates it again in the initial state."""
         return self._thread.call(self._inner.delete_instance(cls, key, consistency=consistency, timeout=timeout))
 
-    def machine(self, cls: type[StateMachine]) -> MachineProxy:
+    def machine(self, cls: type[M]) -> BlockingProxy[M]:
         """Return an object with the commands and queries of `cls`, a StateMachine class that the nodes replicate.
 
             shop = db.machine(Inventory)
@@ -117,9 +122,9 @@ class InstancesClient:
         Each method also takes `timeout=`, and queries take the options of `get`. Errors are as for `call` and `query`.
         If `cls` is one of the nodes' `machines`, the object stands for its instance with the empty key.
         """
-        return MachineProxy.around(self._inner.machine(cls), self._thread)
+        return cast("BlockingProxy[M]", MachineProxy.around(self._inner.machine(cls), self._thread))
 
-    def call(self, method: Callable[..., Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+    def call(self, method: MethodCall[Any, ..., R, Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> R:
         """Run a @command of a replicated StateMachine class, and return its result.
 
             is_reserved = db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
@@ -130,14 +135,14 @@ class InstancesClient:
 
     def query(
         self,
-        method: Callable[..., Any],
+        method: MethodCall[Any, ..., R, Any],
         *args: Any,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
         **kwargs: Any,
-    ) -> Any:
+    ) -> R:
         """Run a @query of a replicated StateMachine class, and return its result.
 
             count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
@@ -204,7 +209,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         *,
         ttl: float | None = None,
         lease: LeaseLike | None = None,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
         """Set `key` to `value`, and return the key's new version.
@@ -222,8 +227,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self,
         key: Text,
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> KeyValue | None:
@@ -251,8 +256,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self,
         keys: Iterable[Text],
         *,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Found:
@@ -267,11 +272,13 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             )
         )
 
-    def delete(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> int:
+    def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
         return self._thread.call(self._inner.delete(key, consistency=consistency, timeout=timeout))
 
-    def take(self, key: Text, *, consistency: str | None = None, timeout: float | None = None) -> KeyValue | None:
+    def take(
+        self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
+    ) -> KeyValue | None:
         """Remove `key`, and return the value and version that it had; None if it was absent."""
         return self._thread.call(self._inner.take(key, consistency=consistency, timeout=timeout))
 
@@ -284,7 +291,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         expect_version: int | None = None,
         ttl: float | None = None,
         lease: LeaseLike | None = None,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> Swap:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
@@ -310,7 +317,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             )
         )
 
-    def increment(self, key: Text, by: int = 1, *, consistency: str | None = None, timeout: float | None = None) -> int:
+    def increment(
+        self, key: Text, by: int = 1, *, consistency: WriteLevel | None = None, timeout: float | None = None
+    ) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
         Raises NotAnInteger, and changes nothing, if the key holds anything else or the sum doesn't fit 64 bits.
@@ -326,8 +335,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         limit: int = 1000,
         cursor: bytes | None = None,
         reverse: bool = False,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page:
@@ -363,8 +372,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         end: Text | None = None,
         limit: int = 1000,
         reverse: bool = False,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Iterator[KeyValue]:
@@ -396,8 +405,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        consistency: str | None = None,
-        replica: str = LEADER,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -421,7 +430,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         start: Text | None = None,
         end: Text | None = None,
         limit: int = 0,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
         """Remove the keys of a range, and return how many there were.
@@ -488,7 +497,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         operations: Iterable[Operation],
         conditions: Iterable[Condition] = (),
         *,
-        consistency: str | None = None,
+        consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> BatchResult:
         """Apply `operations` atomically and in order if all `conditions` hold. `batch` is more convenient.
@@ -553,7 +562,19 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return self._thread.call(self._inner.recover_resources(resources, grace=grace, timeout=timeout))
 
-    def crdt(self, name: str, kind: type | str, *, consistency: str = "one", node: str | None = None) -> ObjectHandle:
+    @overload
+    def crdt(
+        self, name: str, kind: type[Kind], *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> ObjectHandle[Kind]: ...
+
+    @overload
+    def crdt(
+        self, name: str, kind: str, *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> ObjectHandle[Any]: ...
+
+    def crdt(
+        self, name: str, kind: type | str, *, consistency: ObjectLevel = "one", node: str | None = None
+    ) -> ObjectHandle[Any]:
         """Return a handle to the object `name`, whose type `kind` is from `aegis_replication.crdt`.
 
             visits = db.crdt("visits", PNCounter)
@@ -578,7 +599,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return self._thread.call(self._inner.crdts(prefix, limit=limit, node=node, timeout=timeout))
 
     def export_crdts(
-        self, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+        self, *, consistency: ObjectLevel = "quorum", node: str | None = None, timeout: float | None = None
     ) -> bytes:
         """Return a snapshot of one node's CRDT objects, for `import_crdts`. `timeout` applies to each step.
 
@@ -587,7 +608,12 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return self._thread.call(self._inner.export_crdts(consistency=consistency, node=node, timeout=timeout))
 
     def import_crdts(
-        self, export: bytes, *, consistency: str = "quorum", node: str | None = None, timeout: float | None = None
+        self,
+        export: bytes,
+        *,
+        consistency: ObjectLevel = "quorum",
+        node: str | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Merge an export from any cluster into this one, and return the number of objects in it.
 

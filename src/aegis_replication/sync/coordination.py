@@ -6,6 +6,7 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 from typing import Any, Self
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._base.options import WriteLevel
 from aegis_replication._client import coordination
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import ROOT, TTL_SECONDS
@@ -72,7 +73,7 @@ class CoordinationClient:
         return self._thread.call(self._inner.ttl(key, timeout=timeout))
 
     def touch(
-        self, key: Text, ttl: float | None, *, consistency: str | None = None, timeout: float | None = None
+        self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
         """Let `key` expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 

@@ -1,24 +1,23 @@
 """Call the methods of a replicated StateMachine class from a blocking program, as if it were a local object."""
 
 from collections.abc import Callable
-from typing import Any, Concatenate, Generic, Self
+from typing import Any, Generic, Self
 
 from aegis_replication._base.loop_thread import LoopThread
-from aegis_replication._client import machines
-from aegis_replication._client.machines import M, P, R
+from aegis_replication._client.machines import M
 
 
-class MachineProxy:
+class MachineProxy(Generic[M]):
     """The commands and queries of a replicated class as blocking methods. `Client.machine` makes one.
 
     Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
     """
 
-    def __init__(self, inner: machines.MachineProxy, thread: LoopThread) -> None:
+    def __init__(self, inner: Any, thread: LoopThread) -> None:
         self._inner, self._thread = inner, thread
 
     @classmethod
-    def around(cls, inner: machines.MachineProxy, thread: LoopThread) -> Self:
+    def around(cls, inner: Any, thread: LoopThread) -> Self:
         """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
         return cls(inner, thread)
 
@@ -35,16 +34,5 @@ class MachineProxy:
         return dir(self._inner)
 
 
-class InstanceProxy(MachineProxy, Generic[M]):
+class InstanceProxy(MachineProxy[M]):
     """The commands and queries of one instance as blocking methods. `Client.instance` makes one."""
-
-    _inner: machines.InstanceProxy[M]
-
-    def call(self, method: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a @command or @query of the instance. Type checkers verify the arguments and know the result.
-
-            balance = db.instance(Account, "ada").call(Account.deposit, 5)
-
-        Raises InvalidArgument if `method` belongs to another class, and CommandFailed if the method raises.
-        """
-        return self._thread.call(self._inner.call(method, *args, **kwargs))

@@ -1,34 +1,67 @@
 """The objects of a cluster for blocking programs."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Self  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._base.options import ObjectLevel
+from aegis_replication.sync._object_methods import K_co, Kind, ObjectMethods
 
 if TYPE_CHECKING:
     from aegis_replication._client.objects import handle
 
+V = TypeVar("V")
 
-class ObjectHandle:
+
+class ObjectHandle(ObjectMethods[K_co]):
     """One object of a cluster. `Client.crdt` makes the handle, which has the methods of the object's type.
 
     All methods take `consistency=` and `timeout=`. Changes return None. `in` and `len` are `contains` and `length`.
     """
 
-    def __init__(self, inner: "handle.ObjectHandle", thread: LoopThread) -> None:
+    def __init__(self, inner: "handle.ObjectHandle[Any]", thread: LoopThread) -> None:
         self._inner, self._thread = inner, thread
         self.name = inner.name
 
     @classmethod
-    def around(cls, inner: "handle.ObjectHandle", thread: LoopThread) -> Self:
+    def around(cls, inner: "handle.ObjectHandle[Any]", thread: LoopThread) -> Self:
         """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
         return cls(inner, thread)
 
-    def at(self, key: Any, kind: type | str) -> Self:
+    @overload
+    def at(self, key: Any, kind: type[Kind]) -> "ObjectHandle[Kind]": ...
+    @overload
+    def at(self, key: Any, kind: str) -> "ObjectHandle[Any]": ...
+    def at(self, key: Any, kind: type | str) -> "ObjectHandle[Any]":
         """Return the handle of the object of type `kind` under `key` of this ORMap."""
         return self.around(self._inner.at(key, kind), self._thread)
 
-    def changes(self, *, timeout: float | None = None) -> Iterator[Any]:
+    def value(
+        self: "ObjectHandle[handle.HasValue[V]]",
+        *,
+        consistency: ObjectLevel | None = None,
+        timeout: float | None = None,
+    ) -> V:
+        """Return the object's value, or its type's empty value if it was never updated."""
+        return cast(V, self._thread.call(self._inner.value(consistency=consistency, timeout=timeout)))
+
+    def change(
+        self,
+        method: str,
+        /,
+        *args: Any,
+        consistency: ObjectLevel | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Call the mutating method named `method`, and return when the update is durable on the node."""
+        self._thread.call(self._inner.change(method, *args, consistency=consistency, timeout=timeout, **kwargs))
+
+    def delete_object(self, *, consistency: ObjectLevel | None = None, timeout: float | None = None) -> None:
+        """Delete the object, if it exists. A concurrent update survives."""
+        self._thread.call(self._inner.delete_object(consistency=consistency, timeout=timeout))
+
+    def changes(self: "ObjectHandle[handle.HasValue[V]]", *, timeout: float | None = None) -> Iterator[V]:
         """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest."""
         values = self._inner.changes(timeout=timeout)
 
@@ -38,9 +71,8 @@ class ObjectHandle:
         while True:
             yield self._thread.call(take())
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        if name.startswith("_"):
-            raise AttributeError(name)
+    def _method(self, name: str) -> Callable[..., Any]:
+        """Return the blocking call of a method of the object's type."""
         method = getattr(self._inner, name)
         return lambda *args, **kwargs: self._thread.call(method(*args, **kwargs))
 

@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._base.options import WriteLevel
 from aegis_replication._client import batch
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.guards import Fence, LeaseLike
@@ -83,7 +84,7 @@ class WriteBatch:
         self._inner.delete_prefix(prefix)
         return self
 
-    def commit(self, *, consistency: str | None = None, timeout: float | None = None) -> BatchResult:
+    def commit(self, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> BatchResult:
         """Apply the batch atomically if all its conditions hold.
 
         If the batch was applied, the result is truthy, and `results` has the new version for a put, the previous

@@ -53,6 +53,7 @@ def test_instances_are_independent_of_keys_and_of_other_classes(shards):
 
             assert await db.delete_range(prefix="a") == 1
             assert await db.count() == 0
+            assert await db.machine(Account).call(Account.total) == 0
             assert await ada.call(Account.total) == await ada.total(max_staleness=1.0, timeout=1.0) == 7
             assert await listed(db, prefix="user/", limit=5) == NAMES
             assert [await db.delete_instance(Account, "ada") for _ in range(2)] == [True, False]

@@ -4,13 +4,13 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any, Generic, Protocol, Unpack, overload
 
 from aegis_replication._base.arguments import several
+from aegis_replication._base.options import ReadOptions, WriteOptions
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Entry, Schema
 from aegis_replication._client.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication._client.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication._client.guards import LeaseLike
-from aegis_replication._client.options import ReadOptions, WriteOptions
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._client.watch.mirror import Mirror

@@ -4,10 +4,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
 from copy import copy
 from functools import partial
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, Protocol, TypeVar, cast, overload
 
+from aegis_replication._base.options import ObjectLevel
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.objects.calls import ObjectCalls
+from aegis_replication._client.objects.signatures import K_co, Kind, ObjectMethods
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.requests import (
     ROWS_PER_PAGE,
@@ -25,8 +27,17 @@ from aegis_replication._core.objects.version_vectors import Versions
 from aegis_replication.crdt import ORMap
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LevelNotSupported
 
+V = TypeVar("V")
+V_co = TypeVar("V_co", covariant=True)
 
-class ObjectHandle:
+
+class HasValue(Protocol[V_co]):
+    """A CRDT whose value has the type `V_co`."""
+
+    def value(self) -> V_co: ...
+
+
+class ObjectHandle(ObjectMethods[K_co]):
     """One object of a cluster. `Client.crdt` makes the handle, which has the methods of the object's type to await.
 
         cart = db.crdt("cart", ORSet)
@@ -45,7 +56,11 @@ class ObjectHandle:
         self._root = self._kind = methods.type_of(kind).NAME  # they differ for an object inside of a map
         self._path: methods.Path = ()
 
-    def at(self, key: Any, kind: type | str) -> Self:
+    @overload
+    def at(self, key: Any, kind: type[Kind]) -> "ObjectHandle[Kind]": ...
+    @overload
+    def at(self, key: Any, kind: str) -> "ObjectHandle[Any]": ...
+    def at(self, key: Any, kind: type | str) -> "ObjectHandle[Any]":
         """Return the handle of the object of type `kind` under `key` of this ORMap."""
         if self._kind != ORMap.NAME:
             raise InvalidCommand(f"{self._kind} can't contain other objects: only ORMap has at()")
@@ -54,16 +69,24 @@ class ObjectHandle:
         inner._path = (*self._path, (key, inner._kind))
         return inner
 
-    async def value(self, *, consistency: str | None = None, timeout: float | None = None) -> Any:
+    async def value(
+        self: "ObjectHandle[HasValue[V]]", *, consistency: ObjectLevel | None = None, timeout: float | None = None
+    ) -> V:
         """Return the object's value, or its type's empty value if it was never updated.
 
         The value includes every update that this client has read or made. Raises NodeBehind if no node catches up in
         time.
         """
-        return await self._query("value", consistency=consistency, timeout=timeout)
+        return cast(V, await self._query("value", consistency=consistency, timeout=timeout))
 
     async def change(
-        self, method: str, /, *args: Any, consistency: str | None = None, timeout: float | None = None, **kwargs: Any
+        self,
+        method: str,
+        /,
+        *args: Any,
+        consistency: ObjectLevel | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
     ) -> None:
         """Call the mutating method named `method`, and return when the update is durable on the node.
 
@@ -80,7 +103,7 @@ class ObjectHandle:
             args = ([*args[0]], *args[1:])
         await self._update(method, args, kwargs, consistency, timeout)
 
-    async def delete_object(self, *, consistency: str | None = None, timeout: float | None = None) -> None:
+    async def delete_object(self, *, consistency: ObjectLevel | None = None, timeout: float | None = None) -> None:
         """Delete the object, if it exists. It then reads as empty, isn't listed, and its name is free for any type.
 
         The delete removes the updates that the node has, after fetching those of as many members as `consistency` asks
@@ -106,7 +129,7 @@ class ObjectHandle:
         if level != "one":
             await self._reach(what, "spread", level, answer.marks, deadline)
 
-    async def changes(self, *, timeout: float | None = None) -> AsyncGenerator[Any, None]:
+    async def changes(self: "ObjectHandle[HasValue[V]]", *, timeout: float | None = None) -> AsyncGenerator[V, None]:
         """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest.
 
         Raises Unavailable if no node can be asked for `timeout` seconds.
@@ -121,9 +144,8 @@ class ObjectHandle:
                 if (value := unpack(shown.result)) != unpack(before.result):
                     yield value
 
-    def __getattr__(self, method: str) -> Callable[..., Coroutine[Any, Any, Any]]:
-        if method.startswith("_"):
-            raise AttributeError(method)
+    def _method(self, method: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        """Return the call of a method of the object's type. Raises AttributeError if the type has no such method."""
         if methods.is_query(self._kind, method):
             return partial(self._query, method)
         if not hasattr(methods.type_of(self._kind), method):

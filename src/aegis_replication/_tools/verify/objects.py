@@ -9,6 +9,7 @@ from math import ceil
 from random import Random
 from typing import Final
 
+from aegis_replication._base.options import ObjectLevel
 from aegis_replication._client.client import Client
 from aegis_replication._core.objects.service.gossip import ROUND_MS
 from aegis_replication.errors import DeadlineExceeded, NotEverywhere, OutcomeUnknown, Retryable
@@ -75,7 +76,7 @@ class ObjectClient:
             except (Retryable, DeadlineExceeded, NotEverywhere):
                 self._objects.ended["refused"] += 1
 
-    def _level(self) -> str:
+    def _level(self) -> ObjectLevel:
         """Choose a random consistency level."""
         return "quorum" if self._random.random() < 0.1 else "one"
 

@@ -27,16 +27,15 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Sequence
 from functools import cache, cached_property
-from typing import Any, ClassVar, Self, TypeVar, get_origin, get_type_hints
+from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_hints
 
 import msgspec
 
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand
 from aegis_replication.state_machine._user.journal import Journal, Mode
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, shape_of
+from aegis_replication.state_machine._user.signatures import Marked, P, ProxyCall, R
 from aegis_replication.state_machine.commands import encode_query
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _UNREADABLE = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
@@ -48,19 +47,19 @@ _OF_CALLS = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consistency", "
 """Names of the options that callers give the client with a call. No method may have a parameter of such a name."""
 
 
-def command(method: F) -> F:
+def command(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
     """Mark a method that changes the state. A call of it is proposed, and runs on every replica.
 
     If it raises, the caller gets CommandFailed with the error's type and text, and the state is as it was before.
     """
     setattr(method, MARK, COMMAND_KIND)
-    return method
+    return cast("Marked[P, R]", method)
 
 
-def query(method: F) -> F:
+def query(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
     """Mark a method that only reads. It runs on the replica that answers. It raises if it tries to change the state."""
     setattr(method, MARK, QUERY_KIND)
-    return method
+    return cast("Marked[P, R]", method)
 
 
 class StateMachine:
@@ -77,6 +76,9 @@ class StateMachine:
     """
 
     _aegis_attributes: ClassVar[tuple[str, ...]] = ()
+
+    call: ClassVar[ProxyCall]
+    """Declared for type checkers, which see a proxy as this class. Only proxies have the attribute."""
 
     clock_ms: int = 0
     """The time of the running command in ms since 1970, by the leader's clock: equal on every replica, never falls."""

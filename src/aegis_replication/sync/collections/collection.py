@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Generic, Protocol, Unpack, overload
 
 from aegis_replication._base.arguments import several
+from aegis_replication._base.options import ReadOptions, WriteOptions
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Entry, Schema
 from aegis_replication._client.guards import LeaseLike
-from aegis_replication._client.options import ReadOptions, WriteOptions
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Swap
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch

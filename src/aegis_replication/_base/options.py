@@ -29,3 +29,10 @@ class WriteOptions(TypedDict, total=False):
 
     consistency: WriteLevel | None
     timeout: float | None
+
+
+class ObjectOptions(TypedDict, total=False):
+    """The options of a call to a CRDT object."""
+
+    consistency: ObjectLevel | None
+    timeout: float | None

@@ -1,0 +1,44 @@
+"""The classes that uses.py and misuses.py store and replicate."""
+
+from dataclasses import dataclass
+
+import aegis_replication as aegis
+
+
+@dataclass
+class Order:
+    item: str
+
+
+class Inventory(aegis.StateMachine):
+    stock: dict[str, int]
+
+    def __init__(self) -> None:
+        self.stock = {}
+
+    @aegis.command
+    def receive(self, sku: str, count: int = 1) -> int:
+        self.stock[sku] = self.available(sku) + count
+        return self.stock[sku]
+
+    @aegis.query
+    def available(self, sku: str) -> int:
+        return self.stock.get(sku, 0)
+
+
+class Warehouse(Inventory):
+    @aegis.command
+    def receive(self, sku: str, count: int = 1) -> int:
+        return super().receive(sku, count) if count else Inventory.receive(self, sku)
+
+    @aegis.command
+    def close(self) -> None:
+        self.stock.clear()
+
+
+class TextCodec:
+    def encode(self, value: str) -> bytes:
+        return value.encode()
+
+    def decode(self, data: bytes) -> str:
+        return data.decode()

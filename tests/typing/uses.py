@@ -1,0 +1,79 @@
+"""Correct calls, which both type checkers must accept with exactly these types. This file is never run."""
+
+# pyright: strict
+
+from collections.abc import Mapping
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, assert_type
+
+import aegis_replication as aegis
+from aegis_replication import sync
+from aegis_replication.crdt import Bag, GCounter, LWWMap, MinRegister, ORMap, ORSet, PNCounter, Text
+from tests.typing.subjects import Inventory, Order, TextCodec, Warehouse
+
+
+async def options(level: aegis.ReadLevel) -> None:
+    async with aegis.open("data", election_timeout=(150, timedelta(seconds=1)), consistency_level="all") as db:
+        await db.put("k", "v", consistency="all")
+        assert_type(await db.get("k", consistency=level, replica="any"), aegis.KeyValue | None)
+    async with aegis.LocalCluster(3, heartbeat_interval=10, machines=[Inventory]) as cluster:
+        assert_type(cluster.client(), aegis.Client)
+
+
+async def collections(db: aegis.Client) -> None:
+    orders = db.collection("orders/", Order)
+    assert_type(await orders.get("1", consistency="one"), Order | None)
+    assert_type(await orders.get_entry("1"), aegis.Entry[Order] | None)
+    assert_type([entry.value async for entry in orders.scan()], list[Order])
+    assert_type(await db.collection("p/", list[Decimal]).get("1"), list[Decimal] | None)
+    assert_type(db.collection("t/", str, codec=TextCodec()), aegis.Collection[str])
+    optional: aegis.Collection[int | None] = db.collection("n/", int | None)
+    await optional.put("1", None)
+    async with orders.watch() as changes, orders.mirror() as mirror, db.snapshot() as view, db.transaction() as tx:
+        assert_type((await anext(changes)).value, Order | None)
+        assert_type(mirror["1"], Order)
+        assert_type(await orders.within(view).get("1"), Order | None)
+        await orders.within(tx).put("1", Order("cup"))
+    orders.within(db.batch()).put("1", Order("cup")).delete("2")
+
+
+async def objects(db: aegis.Client, untyped: aegis.ObjectHandle) -> None:
+    visits: aegis.ObjectHandle[PNCounter] = db.crdt("visits", PNCounter, consistency="quorum")
+    await visits.decrement(2, timeout=1)
+    assert_type(await visits.value(), int)
+    assert_type(await anext(visits.changes()), int)
+    assert_type(await db.crdt("cart", ORSet).contains("tea"), bool)
+    assert_type(await db.crdt("bag", Bag).count("tea"), int)
+    assert_type(await db.crdt("map", ORMap).at("note", Text).value(), str)
+    await db.crdt("map", LWWMap).set("key", "value")
+    await db.crdt("low", MinRegister).set(1)
+    await db.crdt("named", "ORSet").add("tea")
+    await untyped.increment()
+
+
+async def machines(db: aegis.Client) -> None:
+    shop: aegis.InstanceProxy[Warehouse] = db.instance(Warehouse, "north")
+    assert_type(await shop.receive("cup", count=2), int)
+    assert_type(await shop.available("cup", consistency="one", timeout=1), int)
+    assert_type(await shop.call(Warehouse.available, "cup"), int)
+    assert_type(await db.machine(Inventory).receive("cup", timeout=1), int)
+    assert_type(await db.call(Inventory.receive, "cup"), int)
+    assert_type(await db.query(Inventory.available, "cup", replica="any"), int)
+    assert_type(Inventory().receive("cup"), int)
+
+
+def blocking() -> Mapping[str, Order]:
+    with sync.open(election_timeout=(150, 300)) as db:
+        orders: sync.Collection[Order] = db.collection("orders/", Order)
+        assert_type(db.transact(lambda tx: orders.within(tx).get("1")), Order | None)
+        assert_type([change.value for change in orders.watch()], list[Order | None])
+        db.crdt("visits", GCounter).increment(consistency="all")
+        assert_type(db.crdt("cart", ORSet).value(), set[Any])
+        assert_type(next(db.crdt("map", ORMap).at("n", GCounter).changes()), int)
+        db.crdt("cart", ORSet).delete_object()
+        shop: sync.InstanceProxy[Inventory] = db.instance(Inventory, "north")
+        assert_type(shop.receive("cup", timeout=1), int)
+        assert_type(shop.call(Inventory.receive, "cup"), int)
+        assert_type(db.machine(Inventory).available("cup"), int)
+        return orders.mirror()
