@@ -29,12 +29,13 @@ app = App(
         "aegis verify --workload bank --faults kill",
         "aegis verify --shards 8 --workload bank --faults kill",
         "aegis verify --local 5 --workload crdt --faults partition,kill",
+        "aegis verify --shards 8 --workload lock",
         "aegis verify --check run.jsonl",
     ),
 )
 
 
-_KEYS = {"register": 5, "bank": 20, "append": 8, "crdt": 2}
+_KEYS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3}
 
 
 @app.default
@@ -42,7 +43,7 @@ def verify(
     *,
     local: int = 3,
     shards: int | None = None,
-    workload: Literal["register", "bank", "append", "crdt"] = "register",
+    workload: Literal["register", "bank", "append", "crdt", "watch", "lock"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
     seed: int = 0,
@@ -70,7 +71,9 @@ def verify(
     workload
         What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
         between accounts, or add all of them up; append = transactions and snapshots over lists that are stored as
-        ranges of keys; crdt = a counter and a set as objects, at changing nodes.
+        ranges of keys; crdt = a counter and a set as objects, at changing nodes; watch = writes that three watchers
+        must each see once and in order; lock = fenced writes under locks, elections and semaphores. Watchers and lock
+        holders are processes, which the faults kill and pause hit too.
     seconds
         The duration of the workload.
     faults
@@ -85,7 +88,7 @@ def verify(
     clients
         The number of clients. Each sends one request at a time.
     keys
-        How many registers (5 if not given), accounts (20), or lists (8).
+        How many registers (5 if not given), accounts (20), lists (8), watched keys (12), or locks (3).
     history
         Write all requests and answers to this file, as JSON lines.
     check

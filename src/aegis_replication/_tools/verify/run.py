@@ -18,8 +18,9 @@ from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication._tools.verify.append import AppendClient, AppendLists
-from aegis_replication._tools.verify.bank import Bank, BankClient
+from aegis_replication._tools.verify.bank import ANOMALIES_MAX, Bank, BankClient
 from aegis_replication._tools.verify.changes import CLUSTER, fault_path
+from aegis_replication._tools.verify.coordination import LockWorkload, Setup, WatchWorkload, Workload
 from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
 from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX
 from aegis_replication._tools.verify.history import History
@@ -59,7 +60,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     loop: str = "auto"
     transport: TransportKind = "tcp"
     store: StoreKind = "auto"
-    workload: str = "register"  # or "bank", "append" or "crdt"
+    workload: str = "register"  # or "bank", "append", "crdt", "watch" or "lock"
     shards: int | None = None
 
 
@@ -155,6 +156,42 @@ class ObjectReport(Report, frozen=True, kw_only=True):
         return self.counter_ok and not (self.resurrected or self.lost or self.session_violations) and super().is_good
 
 
+class CoordinationReport(Report, frozen=True, kw_only=True):
+    """The results common to the watch and lock workloads."""
+
+    operations: int  # writes of a key; or acquisitions and fenced writes
+    violations: int
+    clients_paused: int  # watchers or holders
+    clients_killed: int
+
+    @property
+    def is_good(self) -> bool:
+        return not self.violations and super().is_good
+
+
+class WatchReport(CoordinationReport, frozen=True, kw_only=True):
+    """The results of the watch workload."""
+
+    unknown: int  # writes
+    changes: int  # delivered to all watchers
+    compacted: int  # watches that fell behind the history
+
+
+class LockReport(CoordinationReport, frozen=True, kw_only=True):
+    """The results of the lock workload."""
+
+    acquisitions: int
+    leases_lost: int  # by holders
+    writes_committed: int
+    writes_fenced_off: int  # of former holders
+
+
+_COORDINATION: Final[dict[str, tuple[Callable[[Setup], Workload[Any]], type[CoordinationReport]]]] = {
+    "watch": (WatchWorkload, WatchReport),
+    "lock": (LockWorkload, LockReport),
+}
+
+
 async def verify(
     plan: VerifyPlan, directory: Path, say: Callable[[str], None], *, faults: Sequence[Fault] | None = None
 ) -> tuple[Report, History]:
@@ -169,6 +206,8 @@ async def verify(
         await run.start(stack)
         await run.run_workload(stack)
         not_live = await run.converge(stack)
+    if run.coordination is not None:
+        return run.report_of_coordination(run.coordination, not_live), run.history
     if run.objects is not None:
         return run.report_of_objects(run.objects, not_live), run.history
     if run.lists is not None:
@@ -225,10 +264,14 @@ class _Run:
             node.environment[ENVIRONMENT] = str(fault_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say)
         self.history = History()
-        self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient] = []
+        self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient | Workload[Any]] = []
         self.lists = AppendLists(plan.keys) if plan.workload == "append" else None
         self.bank = Bank(plan.keys) if plan.workload == "bank" else None
         self.objects = Objects(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
+        self.coordination: Workload[Any] | None = None
+        if plan.workload in _COORDINATION:
+            options = (plan.seed, plan.clients, plan.keys, plan.seconds, plan.faults, plan.shards is not None)
+            self.coordination = _COORDINATION[plan.workload][0](Setup(self.cluster.url, directory, *options))
         self._first_term = self._last_term = 0
 
     async def start(self, stack: AsyncExitStack) -> None:
@@ -251,6 +294,26 @@ class _Run:
         """Run the clients while faults are injected, then heal the cluster and stop the clients."""
         watching = asyncio.create_task(self.nemesis.watch.run())
         stack.callback(watching.cancel)
+        await self._add_clients(stack)
+        until = time.monotonic() + self.plan.seconds
+        async with asyncio.TaskGroup() as group:
+            for client in self.clients:
+                group.create_task(client.run())
+            try:
+                await self.nemesis.run(self.faults)
+                await asyncio.sleep(max(0.0, until - time.monotonic()))
+            finally:
+                await self.nemesis.heal()
+            for client in self.clients:
+                client.end()
+
+    async def _add_clients(self, stack: AsyncExitStack) -> None:
+        """Prepare the workload, and connect its clients."""
+        if self.coordination is not None:
+            stack.push_async_callback(self.coordination.crew.kill)
+            await self.coordination.start(await stack.enter_async_context(self._connect()))
+            self.clients.append(self.coordination)
+            return
         plan = self.plan
         keys = [f"r{number}" for number in range(plan.keys)]
         if self.bank is not None:
@@ -270,17 +333,6 @@ class _Run:
                 self.clients.append(ObjectClient(self.objects, database, random))
             else:
                 self.clients.append(RegisterClient(f"c{number}", database, keys, self.history, random))
-        until = time.monotonic() + plan.seconds
-        async with asyncio.TaskGroup() as group:
-            for client in self.clients:
-                group.create_task(client.run())
-            try:
-                await self.nemesis.run(self.faults)
-                await asyncio.sleep(max(0.0, until - time.monotonic()))
-            finally:
-                await self.nemesis.heal()
-            for client in self.clients:
-                client.end()
 
     async def converge(self, stack: AsyncExitStack) -> str:
         """Wait until all nodes have caught up, and read every key again. Return the liveness failure, or ""."""
@@ -290,6 +342,8 @@ class _Run:
         try:
             if self.plan.shards is not None:
                 await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
+            if self.coordination is not None:  # first, because the logs grow while its workers run
+                await self.coordination.check(CATCH_UP_SECONDS)
             await asyncio.to_thread(self.cluster.wait_caught_up, timeout=CATCH_UP_SECONDS)
         except Unavailable as error:
             return str(error)
@@ -300,7 +354,7 @@ class _Run:
             await self.lists.check(database)
         elif self.bank is not None:
             await self.bank.audit(database)
-        elif self.objects is None:
+        elif self.objects is None and self.coordination is None:
             keys = [f"r{number}" for number in range(self.plan.keys)]
             reader = RegisterClient("c0", database, keys, self.history, Random(self.plan.seed))
             for key in keys:
@@ -377,6 +431,17 @@ class _Run:
             counter_ok=verdict.counter_ok,
             session_violations=ended["violations"],
             **self._common(verdict.why or objects.violation, not_live),
+        )
+
+    def report_of_coordination(self, workload: Workload[Any], not_live: str) -> CoordinationReport:
+        """Return the report of the watch or the lock workload."""
+        violations = workload.violations()
+        return _COORDINATION[self.plan.workload][1](
+            violations=len(violations),
+            clients_paused=workload.crew.done["pause"],
+            clients_killed=workload.crew.done["kill"],
+            **workload.counts(),
+            **self._common("; ".join(violations[:ANOMALIES_MAX]), not_live),
         )
 
     def _common(self, wrong: str, not_live: str) -> dict[str, Any]:

@@ -1,0 +1,153 @@
+"""Clients in processes of their own, so that they can be paused and killed as nodes are.
+
+A worker writes one JSON event per line to its standard output, and exits when its standard input is closed.
+"""
+
+import asyncio
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from aegis_replication._client.client import Client, connect
+from aegis_replication._tools.harness.polling import wait_until
+from aegis_replication._tools.verify.changes import CLUSTER
+from aegis_replication._tools.verify.register import TIMEOUT_SECONDS
+
+Event = TypeVar("Event")
+
+PAUSE_SECONDS: Final = (0.3, 4.0)  # the range includes pauses that outlast a holder's lease
+START_SECONDS: Final = 60.0
+_GAP_SECONDS: Final = 1.5  # mean, between two faults
+_LINE_BYTES_MAX: Final = 16 * 1024 * 1024
+
+
+class Worker(Generic[Event]):
+    """One worker process, and the events of all its lives. It runs `python -m MODULE *arguments(events)`."""
+
+    def __init__(self, module: str, arguments: Callable[[list[Event]], Sequence[str]], kind: Any, log: Path) -> None:
+        self.name, self.events = log.stem, list[Event]()
+        self.failure = ""  # set if the process exits by itself
+        self._module, self._arguments, self._log = module, arguments, log
+        self._decode = msgspec.json.Decoder(kind).decode
+        self._process: asyncio.subprocess.Process | None = None
+        self._reading: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Start the process."""
+        command, pipe = (sys.executable, "-m", self._module, *self._arguments(self.events)), asyncio.subprocess.PIPE
+        with self._log.open("ab") as log:
+            self._process = await asyncio.create_subprocess_exec(
+                *command, stdin=pipe, stdout=pipe, stderr=log, limit=_LINE_BYTES_MAX, start_new_session=True
+            )
+        self._reading = asyncio.create_task(self._read(self._process))
+
+    async def _read(self, process: asyncio.subprocess.Process) -> None:
+        """Collect events until the process has exited. A kill may cut off the last line."""
+        assert process.stdout is not None, f"{self.name} has no pipe"
+        async for line in process.stdout:
+            if line.endswith(b"\n"):
+                self.events.append(self._decode(line))
+        if (code := await process.wait()) != -signal.SIGKILL:
+            last_lines = self._log.read_text(errors="replace").splitlines()[-1:]
+            self.failure = f"{self.name} exited with code {code}: {''.join(last_lines)}"
+
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal to the process if it is running."""
+        if self._process is not None and self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self._process.pid, number)
+
+    async def kill(self) -> None:
+        """Kill the process, and wait for its last events."""
+        self.send(signal.SIGKILL)
+        if self._reading is not None:
+            await asyncio.wait([self._reading])
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.close()
+
+
+class Crew(Generic[Event]):
+    """The workers of a run. `done` counts the pauses and kills that they have suffered."""
+
+    def __init__(self, workers: Sequence[Worker[Event]], random: Random) -> None:
+        self.workers, self._random = workers, random
+        self.done: Counter[str] = Counter()
+        self._victims: set[Worker[Event]] = set()
+
+    async def start(self) -> None:
+        """Start all workers, and wait for the first event of each."""
+        for worker in self.workers:
+            await worker.start()
+        await self.wait_for(bool, START_SECONDS)
+
+    async def kill(self) -> None:
+        """Kill all workers."""
+        await asyncio.gather(*[worker.kill() for worker in self.workers])
+
+    async def wait_for(self, is_done: Callable[[list[Event]], bool], seconds: float) -> list[str]:
+        """Wait until `is_done` is true of each running worker's events. Return the names of those that time out."""
+
+        def late() -> list[str]:
+            """Return the names of the running workers that are not done."""
+            return [each.name for each in self.workers if not (each.failure or is_done(each.events))]
+
+        async def are_done() -> bool:
+            """Return whether no worker is late."""
+            return not late()
+
+        return [] if await wait_until(are_done, seconds=seconds) else late()
+
+    async def disturb(
+        self, faults: Collection[str], is_preferred: Callable[[list[Event]], bool], ended: asyncio.Event
+    ) -> None:
+        """Pause and kill workers, if `faults` names these, until `ended` is set. One worker is always spared."""
+        random, kinds = self._random, [kind for kind in ("pause", "pause", "kill") if kind in faults]
+        async with asyncio.TaskGroup() as group:
+            while kinds and not ended.is_set():
+                idle = [each for each in self.workers if each not in self._victims and not each.failure]
+                if len(idle) > 1 or len(idle) == len(self.workers):
+                    victim = random.choice([each for each in idle if is_preferred(each.events)] or idle)
+                    self._victims.add(victim)
+                    group.create_task(self._strike(victim, random.choice(kinds), random.uniform(*PAUSE_SECONDS)))
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(ended.wait(), random.expovariate(1 / _GAP_SECONDS))
+
+    async def _strike(self, victim: Worker[Event], kind: str, seconds: float) -> None:
+        """Pause a worker for `seconds`, or kill and restart it."""
+        self.done[kind] += 1
+        if kind == "pause":
+            victim.send(signal.SIGSTOP)
+            await asyncio.sleep(seconds)
+            victim.send(signal.SIGCONT)
+        else:
+            await victim.kill()
+            await victim.start()
+            await asyncio.sleep(seconds)
+        self._victims.remove(victim)
+
+
+def emit(event: msgspec.Struct) -> None:
+    """Send an event from a worker process to its parent."""
+    sys.stdout.buffer.write(msgspec.json.encode(event) + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def run_worker(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
+    """Run `work(client, random, *arguments)` in a worker process, whose first arguments are a URL and a seed."""
+    url, seed, *arguments = sys.argv[1:]
+
+    async def main() -> None:
+        """Connect and work until the parent is gone."""
+        asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 1)
+        database: Client = connect(url, cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
+        await work(database, Random(seed), *arguments)
+
+    asyncio.run(main())
