@@ -64,16 +64,20 @@ class Recipe:
             if self.slots > 1 and size is None:
                 unlocked = Condition(self.holder_key(0), expect_version=0)
                 yield Batch((Put(self._size, b"%d" % self.slots),), (same_size, unlocked))
-            elif free and not ahead:
-                is_free = Condition(free, expect_version=0)
-                if result := (yield Batch((Store(free, value, lease), Delete(own)), (is_free, same_size))):
-                    return Condition(free, expect_version=result.results[0])
-            elif not waits:
-                return None
-            elif own not in items:
-                yield Batch((Store(own, b"", lease),))
-            else:
+                continue
+            if ahead or not free:
+                if not waits:
+                    return None
+                if own not in items:
+                    yield Batch((Store(own, b"", lease),))
+                    continue
                 yield Wait(ahead, ahead + b"\0") if ahead else Wait(self._holders, prefix_end(self._holders))
+                if ahead or self.slots > 1:
+                    continue
+            slot = free or self.holder_key(0)  # the first waiter of a lock needs no Read to know which key is free
+            is_free = Condition(slot, expect_version=0)
+            if result := (yield Batch((Store(slot, value, lease), Delete(own)), (is_free, same_size))):
+                return Condition(slot, expect_version=result.results[0])
 
     def _waiter_before(self, own: bytes, items: Mapping[bytes, WholeItem]) -> bytes | None:
         """Return the key before `own` in the queue or, if `own` isn't queued, the last key."""
