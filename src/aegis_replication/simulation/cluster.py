@@ -22,6 +22,7 @@ from aegis_replication._core.replica.events import PeerDisconnected
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvalidArgument, InvariantBroken, OutcomeUnknown, Unavailable
 from aegis_replication.log import FORMAT_HIGHEST, EntryId
+from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.simulation.cluster_state import describe_hosts, has_caught_up, hold_the_same, running
@@ -56,6 +57,9 @@ class Cluster:
     _host_type: type[Host] = Host
     _client_type: type[Client] = Client
     _directory_format = FORMAT_FIRST
+
+    ranges = ShardMap("range", [Shard(GROUP)])
+    """The shards at the start. A cluster without shards appears as one shard."""
 
     def __init__(
         self,
@@ -169,6 +173,11 @@ class Cluster:
     def nodes(self) -> list[NodeId]:
         """The names of all nodes, without those that are retired."""
         return [node for node, host in self.hosts.items() if not host.is_retired]
+
+    @property
+    def shards(self) -> ShardMap:
+        """The current shards."""
+        return self.ranges
 
     def start(self, node: NodeId) -> None:
         """Start a node on its disk. Does nothing if it is retired."""

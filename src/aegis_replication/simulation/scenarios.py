@@ -7,6 +7,7 @@ from typing import Final
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
+from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.instances.scenario import InstanceRun
@@ -48,6 +49,16 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         "instances on the disk store",
         partial(DiskStoreRun, InstanceRun),
         shards_min=1,
+        shards_default=3,
+    ),
+    "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),
+    "coordination-shards": Scenario(
+        "watches, leases and locks while shards move and split", ShardedCoordinationRun, shards_min=2, shards_default=3
+    ),
+    "disk-store-coordination": Scenario(
+        "watches, leases and locks on the disk store",
+        partial(DiskStoreRun, ShardedCoordinationRun),
+        shards_min=2,
         shards_default=3,
     ),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),

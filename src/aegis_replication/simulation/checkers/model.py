@@ -226,7 +226,7 @@ class KeyValueModel(SessionModel):
         answers, wrote = [], False
         for position, operation in enumerate(operations):
             answer, changed = self._operation(operation, version)
-            if answer == failure(NOT_AN_INTEGER):
+            if isinstance(answer, tuple):  # a failure
                 return answer, False
             if isinstance(operation, ask.CompareAndSet) and not answer[0]:
                 return [False, [], len(conditions) + position], False

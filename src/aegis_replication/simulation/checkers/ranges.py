@@ -20,11 +20,11 @@ _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | De
 class RangeModel(ShardModel):
     """A ShardModel for batches that begin with range checks, or mark a revision."""
 
-    __slots__ = ("_history_id", "seen")
+    __slots__ = ("history_id", "seen")
 
     def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
-        self._history_id = 0
+        self.history_id = 0
         self.seen: dict[ask.CheckRange, Items] = {}  # what a client read before it made each check
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
@@ -43,7 +43,7 @@ class RangeModel(ShardModel):
         if isinstance(body, Defer):
             return ["locked", [body.key], None]
         if isinstance(body, Track):
-            self._history_id, self.revision = self._history_id or body.history_id, max(self.revision, 1)
+            self.history_id, self.revision = self.history_id or body.history_id, max(self.revision, 1)
             return None
         return super().carry_out(body)
 
@@ -52,7 +52,7 @@ class RangeModel(ShardModel):
         for position, each in enumerate(operations, len(conditions)):
             if isinstance(each, ask.CheckRange) and _within(self.items, each) != self.seen[each]:
                 return [False, [], position], False
-            if isinstance(each, ask.MarkRevision) and not self._history_id:
+            if isinstance(each, ask.MarkRevision) and not self.history_id:
                 return failure(REFUSED), False
         return super()._batch(operations, conditions, version)
 
@@ -61,12 +61,12 @@ class RangeModel(ShardModel):
         if isinstance(body, ask.CheckRange):
             return [True, 0], False
         if isinstance(body, ask.MarkRevision):
-            return [self._history_id, self.revision], False
+            return [self.history_id, self.revision], False
         return super()._operation(body, version)
 
     def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
         """End a transaction here. With a history, its writes take a new revision."""
-        if self._history_id and is_committed and transaction in self.prepared and self.prepared[transaction][1]:
+        if self.history_id and is_committed and transaction in self.prepared and self.prepared[transaction][1]:
             self.revision += 1
         return super()._resolve(transaction, is_committed)
 
@@ -75,7 +75,7 @@ class RangeModel(ShardModel):
         super()._split(split)
         new = self.split_off[split.at]
         assert isinstance(new, RangeModel), f"a split made a {type(new).__name__}"
-        new._history_id = self._history_id
+        new.history_id = self.history_id
         return True
 
 

@@ -4,6 +4,7 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants.backpressure import PRESSURE
 from aegis_replication.simulation.mutants.comparison import COMPARISON
 from aegis_replication.simulation.mutants.consensus import CONSENSUS
+from aegis_replication.simulation.mutants.coordination import COORDINATION
 from aegis_replication.simulation.mutants.disk_store import DISK_STORE
 from aegis_replication.simulation.mutants.instances import INSTANCES
 from aegis_replication.simulation.mutants.machine import MACHINE
@@ -43,6 +44,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *INSTANCES,
     *TRANSACTIONS,
     *RANGES,
+    *COORDINATION,
     *REGRESSIONS,
 )
 

@@ -13,7 +13,7 @@ from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.log import Entry
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.simulation.shards.transaction_clients import Teller
+from aegis_replication.simulation.shards.transaction_clients import ScriptedClient
 from aegis_replication.simulation.workload import Pending
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Steps
@@ -104,7 +104,7 @@ def _wake_reads_early(take_ready: Any, waits: LockWaits, replies: Any) -> list[W
     return list(take_ready(waits, replies))
 
 
-def _commit_in_new_session(give_up: Any, teller: Teller, waiting: Pending) -> None:
+def _commit_in_new_session(give_up: Any, teller: ScriptedClient, waiting: Pending) -> None:
     """Send a Commit again in a new session when its own session has expired."""
     shard, body = waiting.asked.group, waiting.asked.body
     if isinstance(body, Commit) and teller.sessions.get(shard) is not waiting.session:
@@ -165,7 +165,7 @@ TRANSACTIONS = (
     _mutant(
         "commit_in_new_session",
         "a commit whose session has expired is sent again in a new one, and the primary shard accepts it",
-        around(Teller, "_give_up", _commit_in_new_session),
+        around(ScriptedClient, "_give_up", _commit_in_new_session),
         instead(admission, "_check_transaction", lambda *arguments: None),
     ),
     _mutant(

@@ -7,15 +7,16 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.transactions import resolution
-from aegis_replication._core.transactions.commands import PATIENCE_MS, Commit, Prepare, Vote
+from aegis_replication._core.transactions.commands import PATIENCE_MS, Commit, Prepare, Resolution, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, divide
+from aegis_replication._core.watch import feed
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel
+from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.shards.clients import RoutingClient, key_in
-from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
 from aegis_replication.state_machine import commands as ask
-from aegis_replication.state_machine.coordination import AsOf
+from aegis_replication.state_machine.coordination import Changes, TrackingQuery
 
 COUNTED: Final = (
     "coordinator_died",
@@ -29,16 +30,13 @@ _ACCOUNTS: Final = (b"account/", b"account0")
 _MARKS: Final = (b"mark/", b"mark0")
 
 Script: TypeAlias = Generator[Mapping[GroupId, Any] | float, dict[GroupId, Any], Any]
-"""A teller's work. It yields a pause in ms, or requests by shard, and gets the results of those that were answered."""
+"""A client's work. It yields a pause in ms, or requests by shard, and gets the results of those that were answered."""
 
 
-class Teller(RoutingClient):
-    """A client that does one thing at a time: a transfer, an audit, a batch, a scan or a plain write.
+class ScriptedClient(RoutingClient):
+    """A client that runs one script at a time, and commits batches across shards."""
 
-    All accounts add up to 0, and an empty one is absent. Marks are keys beside them that are written blindly.
-    """
-
-    def __init__(self, index: int, cluster: ShardedCluster, ledger: Ledger, timeout_ms: float) -> None:
+    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
         super().__init__(
             index,
             clock=cluster.clock,
@@ -52,70 +50,20 @@ class Teller(RoutingClient):
             timeout_ms=timeout_ms,
         )
         self._cluster, self._ledger = cluster, ledger
-        self._ranges = ranges = cluster.ranges  # the map by which the present piece of work is done
-        ids = [shard.id for shard in ranges][:4]  # few, so that tellers contend
-        numbers = range(3 if len(ids) > 1 else 9)
-        self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
-        self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
+        self._ranges = cluster.ranges  # the map by which the present piece of work is done
+        self._marks: list[bytes] = []  # the keys that a DeleteRange of this client may hit
         self._fault_rate = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
         self.script: Script | None = None
         self._awaited: set[int] = set()
         self._results: dict[GroupId, Any] = {}
 
     def _shard_of(self, key: bytes) -> GroupId:
-        """Return the shard that holds `key`, as far as this teller knows."""
+        """Return the shard that holds `key`, as far as this client knows."""
         return self._ranges.shard_for_key(key).id
 
-    # --- what it does ---
-
     def _work(self) -> Script:
-        """Do one thing, drawn at random."""
-        random, chance = self._random, self._random.random()
-        payer, payee, witness = random.sample(self.accounts, 3)
-        mark = random.choice(self._marks)
-        if chance < 0.35:
-            yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
-        elif chance < 0.55:
-            extra: Any = random.choice(([], [], [ask.Put(mark, b"1")], [ask.DeleteRange(*_MARKS)]))
-            yield from self._commit(ask.batch([ask.Increment(payer, -1), ask.Increment(payee, 1), *extra]))
-        elif chance < 0.62:
-            yield from self._audit()
-        elif chance < 0.8:
-            yield from self._read(self.accounts, is_scan=True)
-        else:
-            write: Any = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
-            yield {self._shard_of(mark if isinstance(write, ask.DeleteRange) else write.key): write}
-
-    def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
-        """Move money in a transaction: often all that the payer has, so that keys come and go."""
-        keys = [payer, payee, *also_read]
-        if (found := (yield from self._read(keys))) is not None:
-            paying, paid = (int(found[key][0]) if key in found else 0 for key in (payer, payee))
-            amount = paying or self._random.randint(1, 9)
-            balances = {payer: paying - amount, payee: paid + amount}
-            writes = [ask.Put(key, b"%d" % left) if left else ask.Delete(key) for key, left in balances.items()]
-            yield from self._commit(ask.batch(writes, _unchanged(keys, found)))
-
-    def _audit(self) -> Script:
-        """Add up all accounts in a transaction."""
-        found = yield from self._read(self.accounts)
-        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self.accounts, found)))):
-            check_sum(found, "a committed transaction")
-
-    def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
-        """Read keys and have the answers checked. Returns the items found; None if a shard didn't answer."""
-        parts: dict[GroupId, list[bytes]] = {}
-        for key in keys:
-            parts.setdefault(self._shard_of(key), []).append(key)
-        since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
-        answers = yield {id_: ask.Range(*_ACCOUNTS) if is_scan else ask.GetMany(tuple(parts[id_])) for id_ in parts}
-        found: Items = {}
-        for shard, answer in answers.items():
-            lines = [(key, item) for key, *item in answer[0]] if is_scan else zip(parts[shard], answer, strict=True)
-            items = {key: (item[0], item[1]) for key, item in lines if item is not None}
-            self._model(shard).check_read(parts[shard], items, since[shard])
-            found |= items
-        return found if len(answers) == len(parts) else None
+        """Return the next piece of work."""
+        raise NotImplementedError
 
     def _model(self, shard: GroupId) -> ShardModel:
         """Return the model of a shard."""
@@ -179,7 +127,7 @@ class Teller(RoutingClient):
             session.next_sequence = reserved + 1
 
     def _flood_sessions(self, shard: GroupId) -> None:
-        """Open unused sessions, so that a shard with a low session limit evicts this teller's session."""
+        """Open unused sessions, so that a shard with a low session limit evicts this client's session."""
         self._cluster.faults["sessions_flooded"] += 1
         own = dict(self.sessions)
         for _ in range(6):
@@ -216,14 +164,15 @@ class Teller(RoutingClient):
 
     def _post(self, shard: GroupId, body: Any) -> int:
         """Send a request, and return its number. Some Prepare and Commit commands are given up early."""
-        is_query = isinstance(body, ask.Query | AsOf)
+        is_query = isinstance(body, ask.Query | TrackingQuery)
         session, sequence = None, 0
-        if isinstance(body, ask.Command | Prepare | Commit):
+        if not is_query and not isinstance(body, Resolution):
             session = self.sessions.get(shard) or self._open(shard)
             sequence = session.next_sequence
             session.next_sequence += 1
-        is_anywhere = is_query and self._random.random() < 0.3
-        asked = Ask(shard, body, (), is_query, is_anywhere, generation=self._ranges[shard].generation)
+        age_ms = feed.POLL_AGE_MS if isinstance(body, Changes) else 0
+        is_anywhere = is_query and (age_ms > 0 or self._random.random() < 0.3)
+        asked = Ask(shard, body, (), is_query, is_anywhere, age_ms, self._ranges[shard].generation)
         self._number = number = self._number + 1
         self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
         self._attempt(number)
@@ -262,6 +211,70 @@ class Teller(RoutingClient):
         self.script = None
         super().crash()
         self._next_soon()
+
+
+class Teller(ScriptedClient):
+    """A client that does one thing at a time: a transfer, an audit, a batch, a scan or a plain write.
+
+    All accounts add up to 0, and an empty one is absent. Marks are keys beside them that are written blindly.
+    """
+
+    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+        super().__init__(index, cluster, ledger, timeout_ms)
+        ranges = cluster.ranges
+        ids = [shard.id for shard in ranges][:4]  # few, so that tellers contend
+        numbers = range(3 if len(ids) > 1 else 9)
+        self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
+        self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
+
+    def _work(self) -> Script:
+        """Do one thing, drawn at random."""
+        random, chance = self._random, self._random.random()
+        payer, payee, witness = random.sample(self.accounts, 3)
+        mark = random.choice(self._marks)
+        if chance < 0.35:
+            yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
+        elif chance < 0.55:
+            extra: Any = random.choice(([], [], [ask.Put(mark, b"1")], [ask.DeleteRange(*_MARKS)]))
+            yield from self._commit(ask.batch([ask.Increment(payer, -1), ask.Increment(payee, 1), *extra]))
+        elif chance < 0.62:
+            yield from self._audit()
+        elif chance < 0.8:
+            yield from self._read(self.accounts, is_scan=True)
+        else:
+            write: Any = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
+            yield {self._shard_of(mark if isinstance(write, ask.DeleteRange) else write.key): write}
+
+    def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
+        """Move money in a transaction: often all that the payer has, so that keys come and go."""
+        keys = [payer, payee, *also_read]
+        if (found := (yield from self._read(keys))) is not None:
+            paying, paid = (int(found[key][0]) if key in found else 0 for key in (payer, payee))
+            amount = paying or self._random.randint(1, 9)
+            balances = {payer: paying - amount, payee: paid + amount}
+            writes = [ask.Put(key, b"%d" % left) if left else ask.Delete(key) for key, left in balances.items()]
+            yield from self._commit(ask.batch(writes, _unchanged(keys, found)))
+
+    def _audit(self) -> Script:
+        """Add up all accounts in a transaction."""
+        found = yield from self._read(self.accounts)
+        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self.accounts, found)))):
+            check_sum(found, "a committed transaction")
+
+    def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
+        """Read keys and have the answers checked. Returns the items found; None if a shard didn't answer."""
+        parts: dict[GroupId, list[bytes]] = {}
+        for key in keys:
+            parts.setdefault(self._shard_of(key), []).append(key)
+        since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
+        answers = yield {id_: ask.Range(*_ACCOUNTS) if is_scan else ask.GetMany(tuple(parts[id_])) for id_ in parts}
+        found: Items = {}
+        for shard, answer in answers.items():
+            lines = [(key, item) for key, *item in answer[0]] if is_scan else zip(parts[shard], answer, strict=True)
+            items = {key: (item[0], item[1]) for key, item in lines if item is not None}
+            self._model(shard).check_read(parts[shard], items, since[shard])
+            found |= items
+        return found if len(answers) == len(parts) else None
 
 
 def check_sum(items: Items, what: str) -> None:

@@ -20,10 +20,11 @@ class TransactionRun(ShardedRun):
 
     counted = (*ShardedRun.counted, *transaction_clients.COUNTED, *upgrades.COUNTED)
     teller, model = Teller, ShardModel
+    more_sessions = _TELLERS
 
     def __init__(self, seed: int, options: Options) -> None:
         self.ledger = Ledger(self.model)
-        super().__init__(seed, options, ShardSubject(self.ledger, _TELLERS))
+        super().__init__(seed, options, ShardSubject(self.ledger, self.more_sessions))
         cluster, first = self.cluster, self.plan.clients + 1
         for client in cluster.clients.values():
             client.pause_ms *= 4  # the time of a run goes to the tellers
@@ -43,6 +44,10 @@ class TransactionRun(ShardedRun):
     def heal(self) -> None:
         """Heal the cluster, and wait until the leaders have resolved all transactions."""
         super().heal()
+        self.wait_resolved()
+
+    def wait_resolved(self) -> None:
+        """Wait until the tellers have ended, and no lock or record is left."""
         cluster = self.cluster
         try:
             cluster.wait_until(lambda: not any(each.script for each in self._tellers), "end", within_ms=30_000.0)

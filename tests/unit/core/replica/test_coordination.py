@@ -150,6 +150,18 @@ def test_a_partitioned_replica_ends_its_polls_and_refuses_new_ones(cluster, role
     assert cluster.answer(cluster.poll(name))[0] == wire.NOT_LEADER
 
 
+def test_a_cut_off_leader_that_stays_in_office_answers_no_poll():
+    cluster = Cluster(check_quorum=False)
+    cluster.do(co.LimitHistory())
+    leader = cluster.leader
+
+    cluster.cut = {leader}
+    cluster.pass_time(1500)
+
+    assert cluster.replica(leader).raft.is_leader
+    assert not cluster.is_answered(cluster.poll(leader, wait_ms=0))
+
+
 def test_the_number_of_polls_is_limited(cluster, monkeypatch):
     monkeypatch.setattr("aegis_replication._core.coordination.polls.POLLS_MAX", 1)
     cluster.poll(cluster.leader)

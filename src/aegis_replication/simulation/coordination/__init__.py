@@ -1,0 +1,1 @@
+"""The simulation of watches, expiring keys, leases and locks."""

@@ -1,0 +1,188 @@
+"""A simulated holder of leases and locks. It runs the production recipes and validity, by a clock that drifts."""
+
+from typing import Any, Final
+
+from aegis_replication._core.leases.recipes import Read, Recipe, Wait
+from aegis_replication._core.leases.validity import Validity
+from aegis_replication._core.watch.cursors import Position, position_after
+from aegis_replication._core.watch.feed import Feed
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.shard.map import Shard
+from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.clock import drawn_clock
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
+from aegis_replication.simulation.shards.transaction_clients import Script
+from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
+
+COUNTED: Final = ("lock_acquired", "lease_abandoned", "lease_lost", "write_fenced_off")
+
+TTL_MS_MAX: Final = 1_500
+RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
+KEYS: Final = [b"%b/%d" % (name, number) for name in (b"expiring", b"leased") for number in range(4)]
+
+
+class Lease:
+    """A lease as its holder knows it. It is trusted until its validity ends, even if the holder has died."""
+
+    def __init__(self, id: int, ttl_ms: int, holder: "Holder") -> None:
+        self.id, self.validity, self.clock = id, Validity(ttl_ms), holder.own_clock
+        self.shards: list[Shard] = []  # that have acknowledged the grant, and their parts
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the holder trusts the lease now."""
+        return self.validity.is_valid(self.clock.now_ms)
+
+
+Slots = dict[bytes, tuple[int, Lease]]
+"""The highest token that any holder has got for each holder key, and the lease of that holder."""
+
+
+class Holder(CoordinatingClient):
+    """Writes keys with ttls and under leases, and holds locks. It renews between its other requests."""
+
+    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float, slots: Slots) -> None:
+        super().__init__(index, cluster, ledger, timeout_ms)
+        self.own_clock, self._slots = drawn_clock(cluster.clock, self.name, cluster._clock_error), slots
+        self._lease: Lease
+
+    def _work(self) -> Script:
+        """Write expiring keys, limit the history, or work under a new lease."""
+        random, chance = self._random, self._random.random()
+        self._splits_of(())
+        if chance < 0.05:
+            yield {random.choice(self._ranges.shards).id: LimitHistory(random.choice((8, 40, 200)))}
+        elif chance < 0.45:
+            key, ttl_ms = random.choice(KEYS), random.choice((1, 50, 400))
+            single = random.choice((ask.Put(key, b"kept"), ask.Touch(key, ttl_ms), ask.Store(key, b"", 0, ttl_ms)))
+            yield {self._shard_of(key): single}
+            yield from self._commit(ask.batch(ask.Store(key, b"", 0, ttl_ms) for key in random.sample(KEYS, 2)))
+        else:
+            lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
+            fence = yield from self._acquire(random.choice(RECIPES))
+            if fence is not None:
+                yield from self._hold(fence)
+            if random.random() < 0.1:
+                self._cluster.faults["lease_abandoned"] += 1
+                return
+            self._check_trust(lease)
+            self._cluster.faults["lease_lost"] += not lease.is_valid
+            lease.validity.is_ended = True
+            yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
+
+    # --- leases ---
+
+    def _current_shards(self) -> list[Shard]:
+        """Follow splits, and return the shards that have the lease."""
+        lease = self._lease
+        for shard, parts in self._splits_of(lease.shards).items():
+            lease.validity.on_split(shard, parts)
+            lease.shards = [each for each in (*lease.shards, *parts) if each != shard]
+        return lease.shards
+
+    def _renew(self) -> Script:
+        """Renew the lease where that is due, and return whether the work under it can go on."""
+        lease, sent_ms = self._lease, self.own_clock.now_ms
+        due = [shard for shard in self._current_shards() if lease.validity.due_ms(shard) <= sent_ms]
+        if due and lease.is_valid:
+            for shard, (ttl_ms,) in (yield from self._ask_each(dict.fromkeys(due, Renew((lease.id,))))).items():
+                self._check_trust(lease)
+                if ttl_ms:
+                    self._on_acknowledged(shard, sent_ms)
+        return lease.is_valid and not self.stopped
+
+    def _write(self, batch: ask.Batch) -> Script:
+        """Grant the lease in the shards of the leased keys, and commit. Return None if the outcome is unknown."""
+        lease = self._lease
+        for key in [each.key for each in batch.operations if isinstance(each, ask.Store)]:
+            if not lease.validity.covers(self._ranges.token(key)):
+                shard, sent_ms = self._ranges.shard_for_key(key), self.own_clock.now_ms
+                if not (yield from self._ask_each({shard: Grant(lease.id, lease.validity.ttl_ms)})).get(shard):
+                    return None
+                lease.shards.append(shard)
+                self._on_acknowledged(shard, sent_ms)
+        result = yield from self._commit(batch)
+        return result if isinstance(result, ask.BatchResult) else None
+
+    def _on_acknowledged(self, shard: Shard, sent_ms: float) -> None:
+        """Extend the trust in the lease, and schedule a check for its last moment."""
+        lease = self._lease
+        lease.validity.on_acknowledged(shard, sent_ms, self.own_clock.now_ms)
+        self.clock.at(self.own_clock.at(lease.validity.until_ms - 0.01), self._check_trust, lease)
+
+    def _check_trust(self, lease: Lease) -> None:
+        """Raise InvariantBroken if `lease` is trusted although a shard has expired it."""
+        for shard in lease.shards if lease.is_valid else ():
+            for part in self._cluster.shards.shards_within(shard):
+                if lease.id in self._model(part.id).expired:
+                    detail = f"{self.name} trusts lease {lease.id}, which has expired in shard {part.id}"
+                    raise InvariantBroken("no lease expires while its client trusts it", detail)
+
+    # --- locks ---
+
+    def _acquire(self, recipe: Recipe) -> Script:
+        """Execute the steps of `recipe`, and return the fence; None if the attempt is given up."""
+        tokens = {key: token for key, (token, _) in self._slots.items()}
+        steps = recipe.acquire(self._lease.id, b"", waits=self._random.random() < 0.9)
+        result: Any = None
+        positions: dict[Shard, Position] = {}
+        while (yield from self._renew()):
+            try:
+                step = steps.send(result)
+            except StopIteration as end:
+                return end.value and self._on_acquired(end.value, tokens)
+            if isinstance(step, Read):
+                shards = self._ranges.shards_for_range(*step)
+                if self._ranges.strategy == "hash":  # all keys of a recipe have one hash tag
+                    shards = (self._ranges.shard_for_key(step.start),)
+                pages = yield from self._ask_each(dict.fromkeys(shards, Select(*step)))
+                positions = {shard: position_after(shard, page, initial=False) for shard, page in pages.items()}
+                items = dict(item for page in pages.values() for item in page.items)
+                result = items if len(pages) == len(shards) else None
+            else:
+                result = yield from (self._wait(step, positions) if isinstance(step, Wait) else self._write(step))
+            if result is None:
+                break
+        return None
+
+    def _wait(self, span: Wait, positions: dict[Shard, Position]) -> Script:
+        """Poll until `span` has changed or a shard has split, and return True."""
+        feeds = {shard: Feed(span, position) for shard, position in positions.items()}
+        while (yield from self._renew()) and not self._splits_of(feeds):
+            pages = yield from self._ask_each({shard: feed.query(100) for shard, feed in feeds.items()})
+            if any(page is COMPACTED or feeds[shard].accept(page, {}) for shard, page in pages.items()):
+                break
+        return True
+
+    def _on_acquired(self, fence: ask.Condition, earlier_tokens: dict[bytes, int]) -> ask.Condition:
+        """Check that the token has risen, and that no other holder trusts the slot. Return `fence`."""
+        token = fence.expect_version or 0
+        if token <= earlier_tokens.get(fence.key, 0):
+            raise InvariantBroken("tokens rise", f"{self.name} gets {fence} after {earlier_tokens[fence.key]}")
+        other_token, other = self._slots.get(fence.key, (0, None))
+        if other is not None and other.is_valid and self._lease.is_valid:
+            raise InvariantBroken("one holder", f"{self.name} gets {fence} while token {other_token} is trusted")
+        if token > other_token:
+            self._slots[fence.key] = token, self._lease
+        self._cluster.faults["lock_acquired"] += 1
+        self.successes += 1
+        return fence
+
+    def _hold(self, fence: ask.Condition) -> Script:
+        """Write under the fence. After a stall, the holder writes without looking at its lease."""
+        random = self._random
+        for _ in range(random.choice((1, 2, 8))):
+            if not (yield from self._renew()):
+                return
+            yield random.uniform(0.0, 2.0 * TTL_MS_MAX if random.random() < 0.05 else 100.0)
+            is_replaced = self._slots[fence.key][0] != fence.expect_version
+            key, value = random.choice(KEYS), b"%d" % (fence.expect_version or 0)
+            write: Any = random.choice((ask.Put(key, value), ask.Store(key, value, self._lease.id)))
+            result = yield from self._write(ask.batch([write], [fence]))
+            if result and is_replaced:
+                raise InvariantBroken("fences hold", f"{self.name} commits under {fence} after a later acquisition")
+            if not result:
+                self._cluster.faults["write_fenced_off"] += result is not None
+                return

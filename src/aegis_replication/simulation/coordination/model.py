@@ -1,0 +1,225 @@
+"""The reference model of a group that keeps a history, leases and expiring keys. It never forgets a change."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any, ClassVar, Final, NamedTuple, Self
+
+import msgspec
+
+from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication.log import Entry
+from aegis_replication.simulation.checkers.model import Answer, failure
+from aegis_replication.simulation.checkers.ranges import RangeModel
+from aegis_replication.simulation.checkers.transactions import Items, Ledger, _Body, _conflict
+from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Tick, Track
+from aegis_replication.state_machine.key_value import make_history_id
+
+OVERDUE_MS: Final = 1
+
+_Tracking = Grant | Renew | Revoke | Tick | LimitHistory
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | _Tracking]]).decode
+
+
+class Row(NamedTuple):
+    """A change of one key, with the fields that a watcher sees."""
+
+    revision: int
+    kind: str
+    value: bytes | None
+    previous: bytes | None
+    version: int
+
+
+class _Expiring(tuple[bytes, int]):
+    """A value and its version, with a lease or a time of expiry. A plain put replaces it by a plain tuple."""
+
+    lease: int
+    expires_ms: int
+
+    def __new__(cls, item: Iterable[Any], lease: int, expires_ms: int) -> Self:
+        self = super().__new__(cls, item)
+        self.lease, self.expires_ms = lease, expires_ms
+        return self
+
+
+class CoordinationModel(RangeModel):
+    """What a tracked machine must answer, and the changes that its watchers must see."""
+
+    __slots__ = ("_retained", "_rows_max", "_term", "changes", "clock_ms", "expired", "floor", "leases", "reached")
+
+    promise: ClassVar[str] = "leases, ttls and transactions follow the log"
+
+    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+        super().__init__(ledger, sessions_max, idle_ms)
+        self.changes: defaultdict[bytes, list[Row]] = defaultdict(list)  # shared with the shards that are split off
+        self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
+        self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
+        self.reached: dict[int, int] = {}  # the revision after each entry
+        self.clock_ms = self.floor = self._rows_max = self._term = 0
+        self._retained: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
+
+    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
+        """Return the commands of an entry."""
+        return _decode(payload)
+
+    def apply(self, entry: Entry) -> list[Answer]:
+        """Apply `entry` and return the results of its commands."""
+        self._term = entry.term
+        answers = super().apply(entry)
+        self.reached[entry.index] = self.revision
+        return answers
+
+    def keys_of(self, lease: int) -> list[bytes]:
+        """Return the keys of a lease, in order."""
+        return sorted(key for key, item in self.items.items() if getattr(item, "lease", 0) == lease)
+
+    def due_keys(self, now_ms: float) -> list[bytes]:
+        """Return the keys that expire until `now_ms`, in order."""
+        return sorted(key for key, item in self.items.items() if 0 < getattr(item, "expires_ms", 0) <= now_ms)
+
+    @property
+    def _now_ms(self) -> int:
+        return self._stamp >> 16
+
+    # --- commands ---
+
+    def carry_out(self, body: Any) -> Answer:
+        """Return the answer to a command that is to have its effect now."""
+        if isinstance(body, _Tracking):
+            return self._track(body) if self.history_id else failure(REFUSED)
+        if isinstance(body, Track) and not self.history_id:
+            self.floor, self._rows_max = self.revision, body.rows_max
+        answer = super().carry_out(body)
+        if isinstance(body, ask.Lift) and self.history_id:
+            self.history_id = make_history_id(self.history_id, body.revision)
+            self.floor, self._retained = self.revision, []
+        return answer
+
+    def _track(self, body: _Tracking) -> Answer:
+        """Return the answer to a command about leases or the history."""
+        leases = self.leases
+        match body:
+            case Grant(id, ttl_ms):
+                is_new = id not in leases
+                leases.setdefault(id, (ttl_ms, self.clock_ms + ttl_ms))
+                return is_new
+            case Renew(ids):
+                leases |= {id: (leases[id][0], self.clock_ms + leases[id][0]) for id in ids if id in leases}
+                return [leases[id][0] if id in leases else 0 for id in ids]
+            case Revoke(id):
+                return id in leases and self._end_lease(id, "delete")
+            case LimitHistory(rows_max):
+                self._rows_max = rows_max
+                self._trim()
+                return self.floor
+            case Tick(term, clock_ms) if term == self._term:
+                self.clock_ms = max(self.clock_ms, clock_ms)
+                for deadline_ms, id in sorted((deadline_ms, id) for id, (_, deadline_ms) in leases.items()):
+                    if deadline_ms <= self.clock_ms:
+                        self.expired.add(id)
+                        self._end_lease(id, "expire")
+                self._remove(self.due_keys(self._now_ms), "expire")
+        return None
+
+    def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
+        """Return an operation's result and whether it wrote."""
+        if not isinstance(body, ask.Store | ask.Touch):
+            return super()._operation(body, version)
+        if isinstance(body, ask.Touch):
+            if body.key not in self.items:
+                return 0, False
+            body = ask.Store(body.key, self.items[body.key][0], 0, body.ttl_ms)
+        if not self.history_id:
+            return failure(REFUSED), False
+        if body.lease and body.lease not in self.leases:
+            return failure(LEASE_NOT_FOUND), False
+        self.items[body.key] = self._stored(body, version)
+        return version, True
+
+    def _stored(self, store: ask.Store, version: int) -> _Expiring:
+        """Return the item that `store` writes now. If its lease has ended, the item is overdue."""
+        if store.lease and store.lease not in self.leases:
+            return _Expiring((store.value, version), 0, OVERDUE_MS)
+        return _Expiring((store.value, version), store.lease, store.ttl_ms and self._now_ms + store.ttl_ms)
+
+    def _write(self, body: Any) -> Answer:
+        """Return the answer to a command about keys. No Prepare may share the lock of a due key."""
+        if isinstance(body, Prepare) and any(map(self._is_locked, self._due_in(body.part))):
+            return failure(REFUSED) if body.may_wait else ["locked", [], None]
+        before = dict(self.items)
+        answer = super()._write(body)
+        self._record(before, "delete")
+        return answer
+
+    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+        """End a transaction, whatever has become of its leases, and expire the due keys that it has unlocked."""
+        if transaction not in self.prepared:
+            return False
+        batch, writes = self.prepared[transaction]
+        for each in batch.operations:
+            if isinstance(each, ask.Store) and (item := writes[each.key]):
+                writes[each.key] = self._stored(each, item[1])
+        before = dict(self.items)
+        super()._resolve(transaction, is_committed)
+        self._record(before, "delete")
+        self._remove(self._due_in(batch), "expire")
+        return True
+
+    def _split(self, split: Split) -> bool:
+        """Split the shard. The new one gets all leases, and the history of its keys."""
+        super()._split(split)
+        new = self.split_off[split.at]
+        assert isinstance(new, CoordinationModel), f"a split made a {type(new).__name__}"
+        new.changes, new.leases, new.clock_ms = self.changes, dict(self.leases), self.clock_ms
+        new.floor, new._rows_max = self.floor, self._rows_max
+        new._retained = [row for row in self._retained if self._has_left(row[1])]
+        self._retained = [row for row in self._retained if not self._has_left(row[1])]
+        return True
+
+    # --- expiry ---
+
+    def _is_locked(self, key: bytes) -> bool:
+        """Return whether a prepared transaction reads or writes `key`."""
+        return any(_conflict(ask.Batch((ask.Delete(key),)), held) for held, _ in self.prepared.values())
+
+    def _due_in(self, batch: ask.Batch) -> list[bytes]:
+        """Return the due keys that `batch` names."""
+        return [key for key in self.due_keys(self._now_ms) if key in ask.keys_of(batch)]
+
+    def _end_lease(self, id: int, kind: str) -> bool:
+        """Remove a lease and its unlocked keys, mark its other keys as overdue, and return True."""
+        del self.leases[id]
+        keys = self.keys_of(id)
+        self.items |= {key: _Expiring(self.items[key], 0, OVERDUE_MS) for key in keys}
+        self._remove(keys, kind)
+        return True
+
+    def _remove(self, keys: list[bytes], kind: str) -> None:
+        """Delete the unlocked ones of `keys` in one revision."""
+        if unlocked := [key for key in keys if not self._is_locked(key)]:
+            before, self.revision = self.items, self.revision + 1
+            self.items = {key: item for key, item in before.items() if key not in unlocked}
+            self.take_effect(ask.Batch(()), dict.fromkeys(unlocked))
+            self._record(before, kind)
+
+    # --- the history ---
+
+    def _record(self, before: Items, removal_kind: str) -> None:
+        """Record the differences between `before` and the current items under the current revision."""
+        for key in sorted(before | self.items):
+            if (old := before.get(key)) != (new := self.items.get(key)):
+                value, version = new or (None, 0)
+                kind = "put" if new else removal_kind
+                self.changes[key].append(Row(self.revision, kind, value, old[0] if old else None, version))
+                if self.history_id:
+                    self._retained.append((self.revision, key))
+        self._trim()
+
+    def _trim(self) -> None:
+        """Drop the oldest whole revisions until the history is within its limit."""
+        while len(self._retained) > self._rows_max:
+            self.floor = self._retained[0][0]
+            self._retained = [row for row in self._retained if row[0] > self.floor]

@@ -1,0 +1,176 @@
+"""The scenarios "coordination" and "coordination-shards": watchers and lock holders beside the usual faults."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.errors import CorruptRecord, InvariantBroken
+from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.simulation import backups
+from aegis_replication.simulation.checkers.model import SessionModel
+from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.coordination import holder, watcher
+from aegis_replication.simulation.coordination.client import CoordinatingClient
+from aegis_replication.simulation.coordination.model import OVERDUE_MS, CoordinationModel
+from aegis_replication.simulation.driver import Options
+from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.shards.scenario import ShardedRun
+from aegis_replication.simulation.shards.transactions import TransactionRun
+from aegis_replication.simulation.subject import KeyValueSubject
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.key_value import key_value_of
+
+_COUNTED: Final = (*watcher.COUNTED, *holder.COUNTED)
+_WATCHERS: Final = 2
+_HOLDERS: Final = 3
+_CLIENTS: Final = _WATCHERS + _HOLDERS
+_AUDIT_MS: Final = 150.0
+_PROGRESS_MS: Final = 20_000.0
+_EXPIRY_MS: Final = 2.0 * holder.TTL_MS_MAX + 2_000.0
+
+
+class _Coordination:
+    """The watchers and holders of one run, and the checks of the replicas' tracked states."""
+
+    def __init__(self, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+        self._cluster = cluster
+        first, slots = max(cluster.clients) + 1, holder.Slots()
+        self._clients: list[CoordinatingClient] = [
+            watcher.Watcher(index, cluster, ledger, timeout_ms)
+            if index < first + _WATCHERS
+            else holder.Holder(index, cluster, ledger, timeout_ms, slots)
+            for index in range(first, first + _CLIENTS)
+        ]
+        for client in cluster.clients.values():
+            client.pause_ms *= 2  # the time of a run goes to the new clients
+        cluster.clients.update({client.index: client for client in self._clients})
+        cluster.clock.after(_AUDIT_MS, self._audit)
+
+    def prove_progress(self) -> None:
+        """In the healed cluster, let each watcher catch up and each holder acquire, and then let all leases end."""
+        before = {client: client.successes for client in self._clients}
+        for client in self._clients:
+            client.stopped = False
+            client.begin()
+        self._wait(lambda: all(each.successes > count for each, count in before.items()), "progress of all clients")
+        self.stop()
+        self._wait(lambda: not any(model.leases for model in self._models()), "end of all leases", _EXPIRY_MS)
+        self._wait(lambda: not any(model.due_keys(OVERDUE_MS) for model in self._models()), "expiry of leased keys")
+
+    def stop(self) -> None:
+        """Stop the clients, and wait until their scripts have ended."""
+        for client in self._clients:
+            client.stopped = True
+        self._wait(lambda: not any(each.script or each.pending for each in self._clients), "end of all scripts")
+
+    def _wait(self, is_true: Callable[[], bool], what: str, within_ms: float = _PROGRESS_MS) -> None:
+        """Let time pass until `is_true()`. Raises InvariantBroken after `within_ms`."""
+        until_ms = self._cluster.clock.now_ms + within_ms
+        while not is_true():
+            if self._cluster.clock.now_ms > until_ms:
+                raise InvariantBroken("liveness", f"healed, but no {what} within {within_ms:.0f} ms")
+            self._cluster.run(20.0)
+
+    def _models(self) -> list[Any]:
+        """Return the models of the current shards."""
+        return [self._cluster.watch.machines[shard.id].model for shard in self._cluster.shards]
+
+    def _audit(self) -> None:
+        """Compare each replica that is up to date with its model, and schedule the next audit."""
+        cluster = self._cluster
+        cluster.clock.after(_AUDIT_MS, self._audit)
+        for host in cluster.hosts.values():
+            for group, replica in host.engine.replicas.items() if host.is_up else ():
+                checker = cluster.watch.machines[group]
+                is_busy = replica.loading or replica.commands.unfinished_entry or replica.raft.repair.lacks_state
+                if replica.applied >= checker.last_checked and not is_busy and not checker.altered:
+                    with suppress(CorruptRecord):
+                        _compare(replica, checker.model)
+
+
+def _compare(replica: Replica, model: Any) -> None:
+    """Raise InvariantBroken unless the replica's floor, leases and indexes are those of the model."""
+    machine = key_value_of(replica.machine)
+    if machine is None or (state := machine.tracked) is None:
+        return
+    leases = {each.id: (each.ttl_ms, each.deadline_ms) for each in state.leases.since(0)}
+    for what, found, expected in (
+        ("revision and floor", (machine.revision, state.history.floor), (model.revision, model.floor)),
+        ("leases", leases, model.leases),
+        ("leased keys", [[*state.keys_of(id)] for id in leases], [model.keys_of(id) for id in leases]),
+        ("expiring keys", sorted(state.due_keys(2**63)), model.due_keys(inf)),
+    ):
+        if found != expected:
+            detail = f"{replica.node} has the {what} {found} in group {replica.group}, expected {expected}"
+            raise InvariantBroken("leases and indexes match the items", detail)
+
+
+class _Subject(KeyValueSubject):
+    """The key-value machine and its model, with sessions for the additional clients."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        super().__init__()
+        self._ledger = ledger
+
+    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
+        """Return a new machine for one replica."""
+        return super().make_machine(sessions_max + _HOLDERS, idle_ms)
+
+    def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
+        """Return the model of one group."""
+        return CoordinationModel(self._ledger, sessions_max + _HOLDERS, idle_ms)
+
+
+class CoordinationRun(ReplicationRun):
+    """One seed without shards. If it ends with a restore or a recovery, the watchers and holders go on afterwards."""
+
+    counted = (*ReplicationRun.counted, *_COUNTED)
+
+    def __init__(self, seed: int, options: Options) -> None:
+        ledger = Ledger(CoordinationModel)
+        super().__init__(seed, options, _Subject(ledger))
+        cluster, random = self.cluster, self.cluster.clock.random("more backups")
+        self._coordination = _Coordination(cluster, ledger, 2.0 * self.plan.config().election_timeout_min_ms)
+        if self.backup_client is None and self.variant is None and self.plan.groups == 1 and random.random() < 0.4:
+            self.backup_client = backups.BackupClient(cluster, random)
+
+    def heal(self) -> None:
+        """Heal the cluster. If all its nodes are upgraded, check that the clients make progress."""
+        super().heal()
+        self._coordination.stop()
+        if all(host.settings.config.format_highest >= FORMAT_COORDINATION for host in self.cluster.hosts.values()):
+            self._coordination.prove_progress()
+        self.cluster.recover()
+
+    def check(self) -> None:
+        """Also check that a restore or recovery raises tokens and ends cursors."""
+        super().check()
+        if self.cluster.faults["backup_restored"] or self.cluster.faults["majority_lost"]:
+            self._coordination.prove_progress()
+
+
+class ShardedCoordinationRun(TransactionRun):
+    """One seed with shards and transactions. Splits also fall between the keys of locks and leases."""
+
+    counted = (*TransactionRun.counted, *_COUNTED)
+    model, more_sessions = CoordinationModel, TransactionRun.more_sessions + _HOLDERS
+
+    def __init__(self, seed: int, options: Options) -> None:
+        super().__init__(seed, options)
+        for teller in self._tellers:
+            teller.pause_ms *= 8
+        self._coordination = _Coordination(self.cluster, self.ledger, self.cluster.period_ms)
+        self.faults.split_keys += [*holder.KEYS, *[each.holder_key(1) for each in holder.RECIPES] * 4]
+
+    def start(self) -> None:
+        """Start the clients, without the upgrade from a program that knows no two-phase commit."""
+        ShardedRun.start(self)
+
+    def heal(self) -> None:
+        """Heal the cluster, check that the clients make progress, and wait for their last transactions."""
+        super().heal()
+        self._coordination.prove_progress()
+        self.wait_resolved()

@@ -1,0 +1,145 @@
+"""A simulated watcher. It runs the production cursors and feeds, and compares every change with the model."""
+
+from bisect import bisect_right
+from collections import Counter
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from aegis_replication._core.watch.cursors import Position, Span, decode_cursor, position_after, position_in
+from aegis_replication._core.watch.feed import Change, Feed
+from aegis_replication.errors import Compacted, InvariantBroken
+from aegis_replication.shard.map import Shard
+from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
+from aegis_replication.simulation.coordination.model import Row
+from aegis_replication.simulation.shards.transaction_clients import Script
+from aegis_replication.state_machine.coordination import ChangePage, Changes, Select
+
+COUNTED: Final = ("change_watched", "watch_resumed", "watch_compacted")
+
+_SPANS: Final[tuple[Span, ...]] = ((b"", None), (b"", None), (b"e", b"m"), (b"locks/", b"locks0"))
+_EXACT: Final = "a watcher gets exactly the committed changes"
+_AGE_MS_MAX: Final = 1_000
+
+
+class Watcher(CoordinatingClient):
+    """Watches a range for a while, and then resumes at the cursor of a change or starts anew."""
+
+    _cursor = ""  # survives a crash
+    _span: Span
+    _starts: list[Position]  # of the first watch that led to the cursor
+    _is_initial: bool
+    _delivered: Counter[bytes]  # since then, by key
+
+    def _work(self) -> Script:
+        """Start or resume a watch, and follow it for some pages."""
+        self._splits_of(())
+        if self._random.random() < 0.15:
+            self._cursor = ""
+        positions = yield from (self._resume_watch() if self._cursor else self._start_watch())
+        feeds = {shard: Feed(self._span, position) for shard, position in positions.items()}
+        for _ in range(self._random.choice((2, 10, 40))):
+            if not feeds or self.stopped or not (yield from self._advance(feeds)):
+                return
+
+    def _start_watch(self) -> Script:
+        """Return the positions of a new watch; none if a shard didn't answer."""
+        self._span, self._is_initial = self._random.choice(_SPANS), self._random.random() < 0.6
+        shards = self._ranges.shards_for_range(*self._span)
+        revisions = {shard: self._revision_before(shard, self.clock.now_ms) for shard in shards}
+        found = yield from self._ask_each(dict.fromkeys(shards, Select(*self._span, limit=0)))
+        if len(found) < len(shards):
+            return {}
+        if any(found[shard].header.revision < revisions[shard] for shard in shards):
+            raise InvariantBroken(_EXACT, f"{self.name} starts before the revisions {[*revisions.values()]}: {found}")
+        positions = {shard: position_after(shard, found[shard], initial=self._is_initial) for shard in shards}
+        self._starts, self._delivered = [*positions.values()], Counter()
+        return positions
+
+    def _resume_watch(self) -> Script:
+        """Return the positions of the cursor; none if a shard didn't answer, or the cursor is too old."""
+        span, saved = decode_cursor(self._cursor)
+        positions = {shard: position_in(shard, saved) for shard in self._ranges.shards_for_range(*span)}
+        found = yield from self._ask_each(dict.fromkeys(positions, Select(*span, limit=0)))
+        for shard, selection in found.items():
+            try:
+                positions[shard].check(selection.header)
+            except Compacted:
+                self._on_compacted(shard, positions[shard])
+                return {}
+        self._cluster.faults["watch_resumed"] += 1
+        return positions if len(found) == len(positions) else {}
+
+    def _advance(self, feeds: dict[Shard, Feed]) -> Script:
+        """Fetch and check a page of each feed. Return False if the watch has ended, with or without a cursor."""
+        for shard, parts in self._splits_of(feeds).items():
+            position, wanted = feeds.pop(shard).position, self._ranges.shards_for_range(*self._span)
+            feeds |= {part: Feed(self._span, position_in(part, [position])) for part in parts if part in wanted}
+        called_ms = self.clock.now_ms
+        pages = yield from self._ask_each({shard: self._query(feed) for shard, feed in feeds.items()})
+        for shard, page in pages.items():
+            feed = feeds[shard]
+            if page is COMPACTED:
+                self._on_compacted(shard, feed.position)
+                return False
+            self._check_page(shard, feed.position, page, called_ms)
+            for change in feed.accept(page, {each.start: other.position for each, other in feeds.items()}):
+                self._check_change(shard, change)
+                self._cursor = change.cursor
+                if self._random.random() < 0.02:  # the rest of the page is dropped
+                    return False
+            self._check_complete(shard, feed.position)
+        self.successes += len(pages) == len(feeds) and all(type(page) is ChangePage for page in pages.values())
+        yield self._random.uniform(0.0, 1_500.0 if self._random.random() < 0.05 else 40.0)
+        return True
+
+    def _query(self, feed: Feed) -> Select | Changes:
+        """Return the next query of `feed`. Pages of initial keys are small, so that writes fall between them."""
+        query = feed.query(int(self.timeout_ms / 2))
+        return replace(query, limit=3) if isinstance(query, Select) else query
+
+    # --- checks ---
+
+    def _revision_before(self, shard: Shard, time_ms: float) -> int:
+        """Return a revision of `shard` that was acknowledged to some client before `time_ms`."""
+        return self._model(shard.id).reached.get(self._cluster.watch.acknowledged[shard.id].before(time_ms), 0)
+
+    def _due(self, shard: Shard, key: bytes) -> list[Row]:
+        """Return all changes of `key` that the watch must deliver so far, beginning with the initial one."""
+        rows, start = self._model(shard.id).changes[key], position_in(shard, self._starts).revision
+        first = bisect_right(rows, start - 1, key=lambda row: row.revision)
+        if self._is_initial and first and rows[first - 1].version:
+            return [rows[first - 1]._replace(revision=start - 1, previous=None), *rows[first:]]
+        return rows[first:]
+
+    def _check_page(self, shard: Shard, position: Position, page: Any, called_ms: float) -> None:
+        """Check that a page comes from the watch's history, and from a replica that is fresh."""
+        if position.history_id != self._model(shard.id).history_id:
+            raise InvariantBroken(_EXACT, f"{self.name} continues at {position} after a restore")
+        if page.header.revision < (least := self._revision_before(shard, called_ms - _AGE_MS_MAX)):
+            raise InvariantBroken("a watcher catches up", f"{self.name} is answered by {page.header}, after {least}")
+
+    def _check_change(self, shard: Shard, change: Change) -> None:
+        """Check that `change` is the next one of its key."""
+        key, row = change.key, Row(change.revision, change.kind, change.value, change.previous, change.version)
+        if [row] != (due := self._due(shard, key)[self._delivered[key] :][:1]):
+            raise InvariantBroken(_EXACT, f"{self.name} gets {row!r:.300} for {key!r}, expected {due!r:.300}")
+        self._delivered[key] += 1
+        self._cluster.faults["change_watched"] += 1
+
+    def _check_complete(self, shard: Shard, position: Position) -> None:
+        """Check that all changes before `position` have been delivered."""
+        (start, end), token = self._span, self._ranges.token
+        for key in self._model(shard.id).changes if position.listing is None else ():
+            if start <= key < (end or b"\xff") and shard.start <= token(key) < (shard.end or token(key) + b"\0"):
+                for row in self._due(shard, key)[self._delivered[key] :][:1]:
+                    if row.revision < position.revision:
+                        raise InvariantBroken(_EXACT, f"{self.name} is at {position} without {row!r:.300} of {key!r}")
+
+    def _on_compacted(self, shard: Shard, position: Position) -> None:
+        """Check that the history has really lost the changes at `position`, and drop the cursor."""
+        model = self._model(shard.id)
+        if position.history_id == model.history_id and position.revision > model.floor:
+            raise InvariantBroken("Compacted only below the floor", f"{position} is refused; floor {model.floor}")
+        self._cluster.faults["watch_compacted"] += 1
+        self._cursor = ""
