@@ -2,12 +2,13 @@
 
 import pytest
 
-from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, ReadIndex
 from aegis_replication._core.consensus.reads import ReadQueue
 from aegis_replication.errors import NotLeader
 from tests.support.raft_cluster import Cluster
 from tests.support.raft_replicas import (
     COMMANDS,
+    CheckedRaft,
     append,
     leader,
     only,
@@ -30,6 +31,70 @@ def test_a_read_waits_until_a_majority_has_answered_a_later_round() -> None:
     raft.step("c", AppendReply(raft.term, 1))
 
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
+
+
+def confirmed_by(responder: str) -> CheckedRaft:
+    """Return a leader of a, b and c whose first read `responder` has confirmed."""
+    raft = replicating()
+    raft.read()
+    settle(raft)
+    raft.step(responder, AppendReply(raft.term, 1))
+    assert raft.take_output().reads
+    return raft
+
+
+def asked(raft: CheckedRaft) -> set[str]:
+    """Return the targets of the leader's next messages."""
+    return {target for target, _ in raft.take_output().messages}
+
+
+def test_later_rounds_go_only_to_the_majority_that_answered_first() -> None:
+    """Thesis §6.4: the acknowledgements of a majority suffice."""
+    raft = confirmed_by("c")
+    raft.step("b", AppendReply(raft.term, 1))
+
+    ticket = raft.read()
+
+    assert asked(raft) == {"c"}
+    raft.step("c", AppendReply(raft.term, 2))
+    assert raft.take_output().reads == [(ticket, raft.log.committed)]
+
+
+def test_a_silent_responder_delays_reads_only_until_the_next_heartbeat() -> None:
+    """Thesis §6.4: any majority may confirm a round."""
+    raft = confirmed_by("c")
+    ticket = raft.read()
+    assert asked(raft) == {"c"}
+
+    raft.tick(raft.deadline_ms)
+
+    assert asked(raft) == {"b", "c"}
+    raft.step("b", AppendReply(raft.term, 2))
+    assert raft.take_output().reads == [(ticket, raft.log.committed)]
+    raft.read()
+    assert asked(raft) == {"b"}
+
+
+def test_a_round_is_repeated_at_once_if_a_responder_disconnects() -> None:
+    """Thesis §6.4: any majority may confirm a round."""
+    raft = confirmed_by("c")
+    ticket = raft.read()
+    assert asked(raft) == {"c"}
+
+    raft.on_peer_disconnected("c")
+
+    assert "b" in asked(raft)
+    raft.step("b", AppendReply(raft.term, 2))
+    assert raft.take_output().reads == [(ticket, raft.log.committed)]
+
+
+def test_the_round_for_a_followers_read_goes_to_all() -> None:
+    """Thesis §6.4: the follower needs the commit index, which the round carries."""
+    raft = confirmed_by("c")
+
+    raft.step("b", ReadIndex(raft.term, 7))
+
+    assert asked(raft) == {"b", "c"}
 
 
 def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:

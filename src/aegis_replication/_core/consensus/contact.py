@@ -1,7 +1,10 @@
 """Leadership confirmation: heartbeat rounds, the reads that wait for them, and the lease (thesis §6.4).
 
-A round is one question to all followers, "am I still your leader?". Its number travels with every append, and each
+A round is one question to the followers, "am I still your leader?". Its number travels with every append, and each
 answer names the highest round that the follower has seen.
+
+A majority's answers confirm a round. So the first round after a heartbeat goes to all followers, and later ones only to
+those that answered first. If one of these fails, the next heartbeat carries the round to the others.
 """
 
 from collections.abc import Mapping
@@ -18,7 +21,7 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 class Contact:
     """The rounds, waiting reads and lease of one leader in one term."""
 
-    __slots__ = ("_matches", "_state", "first_own", "lease", "reads", "round", "rounds")
+    __slots__ = ("_matches", "_state", "first_own", "lease", "reads", "responders", "round", "rounds")
 
     def __init__(self, state: ReplicaState, first_own: LogIndex, matches: Mapping[NodeId, LogIndex]) -> None:
         self._state = state
@@ -31,6 +34,8 @@ class Contact:
         self.round = 0
         # Highest round that each member has answered, this node included.
         self.rounds: dict[NodeId, int] = {}
+        # The members whose answers confirmed the first round since the last heartbeat; None: rounds go to all.
+        self.responders: set[NodeId] | None = None
         self.reads = ReadQueue()
         self.lease = LeaderLease()
 
@@ -38,6 +43,7 @@ class Contact:
         """Count the answers of this node and of those that `progress` names, and nobody else's."""
         self.rounds = {peer: each.round for peer, each in progress.items()}
         self.rounds[self._state.node] = self.round
+        self.responders = None
 
     def begin_round(self) -> None:
         """Begin a round. It asks with the next append to each follower; this node answers at once."""
@@ -50,6 +56,8 @@ class Contact:
         lease_ms = state.configurations.current.lease_ms
         if state.log.committed < self.first_own or not (lease_ms or self.reads.waiting):
             return False
+        if self.reads.has_questions:  # the round also brings the asking follower the commit index that it waits for
+            self.responders = None
         self.begin_round()
         self.reads.start(self.round, state.log.committed, state.now_ms)
         if lease_ms:
@@ -61,6 +69,8 @@ class Contact:
         state = self._state
         configuration = state.configurations.current
         answered = jointly_committed(configuration.voters, configuration.outgoing, self.rounds)
+        if self.responders is None and answered == self.round:
+            self.responders = {node for node, round_ in self.rounds.items() if round_ == answered}
         for ticket, index in self.reads.confirm(answered):
             if isinstance(ticket, Question):
                 state.reply(ticket.follower, ReadIndexReply(state.term, ticket.number, index))

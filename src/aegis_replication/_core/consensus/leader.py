@@ -4,7 +4,7 @@
 log, `contact`, which knows that this node still leads, `membership` and `leadership_transfer`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import ClassVar
 
 import msgspec
@@ -297,14 +297,15 @@ class Leader(Role):
         contact = self.contact
         if self._is_member_step_due and (transition := self._take_member_step()) is not None:
             return transition
-        is_heartbeat_due = self._is_heartbeat_due
-        is_round_due = False
-        if is_heartbeat_due or contact.reads.waiting:
-            is_round_due = contact.begin_round_if_needed()
-        self._is_heartbeat_due = False
+        is_heartbeat_due, self._is_heartbeat_due = self._is_heartbeat_due, False
+        if is_heartbeat_due:
+            contact.responders = None
+        asked: Container[NodeId] = ()
+        if (is_heartbeat_due or contact.reads.waiting) and contact.begin_round_if_needed():
+            asked = contact.responders or contact.rounds
         commit = self.state.log.committed if self.leadership_transfer is None else self._told_commit
-        self.replication.send(commit, contact.round, is_heartbeat_due=is_heartbeat_due, is_round_due=is_round_due)
-        if is_round_due:
+        self.replication.send(commit, contact.round, is_heartbeat_due=is_heartbeat_due, asked=asked)
+        if asked:
             contact.confirm_reads()  # a single voter needs nobody else
         if self.leadership_transfer is not None:
             self._send_timeout_now(self.leadership_transfer)
@@ -388,7 +389,11 @@ class Leader(Role):
     # --- connections and damaged members ---
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """Treat the messages in flight to `peer` as lost."""
+        """Treat the messages in flight to `peer` as lost. If reads depended on `peer`, ask the other followers."""
+        contact = self.contact
+        if contact.responders is not None and peer in contact.responders:
+            contact.responders = None
+            self._is_heartbeat_due |= contact.reads.is_confirming
         self.replication.on_peer_disconnected(peer)
 
     def on_member_behind(self, peer: NodeId) -> None:

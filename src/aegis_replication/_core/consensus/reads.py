@@ -67,6 +67,11 @@ class ReadQueue:
         return confirmed
 
     @property
+    def has_questions(self) -> bool:
+        """Whether a follower's question is among the waiting or unconfirmed reads."""
+        return bool(self._questions)
+
+    @property
     def is_confirming(self) -> bool:
         """Whether a round was sent and isn't confirmed yet."""
         return bool(self._rounds)

@@ -4,6 +4,7 @@ Appends are pipelined up to each follower's window. Messages that may have been 
 that needs compacted entries receives a snapshot.
 """
 
+from collections.abc import Container
 from typing import Final
 
 from aegis_replication._base.ids import LogIndex, NodeId
@@ -62,15 +63,15 @@ class Replication:
 
     # --- what followers are sent ---
 
-    def send(self, commit: LogIndex, round_: int, *, is_heartbeat_due: bool, is_round_due: bool) -> None:
-        """Send each follower its new entries, and a heartbeat if one is due or no entries tell it of a new round.
+    def send(self, commit: LogIndex, round_: int, *, is_heartbeat_due: bool, asked: Container[NodeId]) -> None:
+        """Send each follower its new entries, and a heartbeat if one is due. All messages carry `commit` and `round_`.
 
-        `commit` and `round_` are the commit index and the round that all of them are told.
+        The followers in `asked` must learn of a new round. If no entries are sent to them, they get a heartbeat.
         """
         last_index = self._state.log.last_index
         for peer, progress in self.progress.items():
             is_sent = progress.next <= last_index and self._send_entries(peer, progress, commit, round_)
-            if is_heartbeat_due or (is_round_due and not is_sent):
+            if is_heartbeat_due or (peer in asked and not is_sent):
                 self._send_heartbeat(peer, progress, commit, round_)
 
     def _send_entries(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> bool:

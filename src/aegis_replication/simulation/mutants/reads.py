@@ -43,6 +43,14 @@ def _count_half(confirm_reads: Any, contact: Contact) -> None:
         contact.lease.on_answered(round_)
 
 
+def _keep_responders(before_output: Any, leader: Leader) -> Any:
+    """Keep asking the same followers after a heartbeat, although they may have failed."""
+    responders = leader.contact.responders
+    transition = before_output(leader)
+    leader.contact.responders = responders or leader.contact.responders
+    return transition
+
+
 # --- followers ------------------------------------------------------------------------------------------------------
 
 
@@ -136,6 +144,11 @@ READS = (
         "lease_of_any_answer",
         "one voter's answer renews the lease",
         (around(Contact, "confirm_reads", _count_half),),
+    ),
+    Mutant(
+        "reads_ask_failed_follower",
+        "rounds for reads keep going to a follower that has stopped answering",
+        (around(Leader, "before_output", _keep_responders),),
     ),
     Mutant(
         "lease_kept_after_handover",
