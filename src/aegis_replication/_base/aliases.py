@@ -100,6 +100,7 @@ MOVED_MODULES: Final = {
     "bench.shards": "_tools.bench.shards",
     "certificates": "transport.certificates",
     "cli.endings": "cli.exit_codes",
+    "cli.shard_status": "_server.observability.shard_status",
     "client.arguments": "_client.arguments",
     "client.backup": "_client.admin.backup",
     "client.batch": "_client.batch",

@@ -8,12 +8,13 @@ from cyclopts import App
 from aegis_replication._base.ids import NodeId, node_id
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import SetNodeState
+from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.members import print_members
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import report, say
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
-from aegis_replication.cli.shard_output import named_shards, print_steps
+from aegis_replication.cli.shard_output import print_steps
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import UnknownMember

@@ -18,10 +18,11 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
+from aegis_replication._server.observability.shard_map import steps_of
 from aegis_replication.cli.exit_codes import UnderWay
 from aegis_replication.cli.output import report, say
 from aegis_replication.cli.progress import follow, progress
-from aegis_replication.cli.shard_output import counted, print_steps, say_notes, size_text, steps_of, time_text
+from aegis_replication.cli.shard_output import counted, print_steps, say_notes, size_text, time_text
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
 

@@ -1,48 +1,16 @@
 """Print the shards of a cluster and their moves, as tables and sentences for people or as JSON."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
-from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
+from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
+from aegis_replication._server.observability.shard_map import Step, named_shards, replica_mark, steps_of
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
 _LEGEND = "L leader, o follower, + being added, - being removed, ! missing"
-
-
-class Step(msgspec.Struct, frozen=True):
-    """One move that is under way or planned. The names of the fields are API: `-o json` prints them."""
-
-    shard: GroupId
-    what: str  # "replica" or "leader"
-    sources: tuple[NodeId, ...]
-    targets: tuple[NodeId, ...]
-    size_bytes: int  # of what is copied
-    copied_bytes: int | None  # None: it hasn't begun
-    why: str
-
-
-def steps_of(overview: ShardOverview) -> list[Step]:
-    """Return the moves that are under way, then the planned ones."""
-    steps = [
-        Step(row.shard, "replica", row.sources, row.targets, row.size_bytes, row.copied_bytes, row.why)
-        for row in overview.moving
-    ]
-    voters, sizes = {row.id: row.voters for row in overview.shards}, {row.id: row.size_bytes for row in overview.shards}
-    for move in overview.planned:
-        before, voters[move.shard] = voters[move.shard], move.voters
-        sources = tuple(node for node in before if node not in move.voters)
-        targets = tuple(node for node in move.voters if node not in before)
-        if sources or targets:
-            steps.append(
-                Step(move.shard, "replica", sources, targets, sizes[move.shard] * len(targets), None, move.why)
-            )
-        else:
-            steps.append(Step(move.shard, "leader", before[:1], move.voters[:1], 0, None, move.why))
-    return steps
 
 
 def overview_record(overview: ShardOverview) -> dict[str, Any]:
@@ -99,23 +67,13 @@ def _print_shards(overview: ShardOverview) -> None:
     titles = {f"on {row.node}": row.node for row in overview.nodes}  # a node may be called "keys"
     rows, is_range = [], overview.sharding.strategy == "range"
     for row in sorted(overview.shards, key=lambda row: row.start) if is_range else overview.shards:
-        marks = {column: _mark(node, row, moving.get(row.id)) for column, node in titles.items()}
+        marks = {column: replica_mark(node, row, moving.get(row.id)) for column, node in titles.items()}
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
         start = {"from key": shown(row.start) or None} if is_range else {}
         rows.append({"shard": row.id, **marks, "keys": row.keys, "size": size_text(row.size_bytes), **start})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())
-
-
-def _mark(node: NodeId, shard: ShardRow, move: MoveRow | None) -> str:
-    """Return the signs of the legend for the replica of `shard` on `node`; "." if there should be none."""
-    is_leaving = move is not None and node in move.sources
-    if move is not None and node in move.targets:
-        return "L+" if node == shard.leader else "+"
-    if node not in shard.voters and not is_leaving:
-        return "."
-    return ("L" if node == shard.leader else "o" if node in shard.copies else "!") + ("-" if is_leaving else "")
 
 
 def _node_cells(row: NodeRow) -> dict[str, Any]:
@@ -174,12 +132,6 @@ def headline(overview: ShardOverview) -> str:
 def say_notes(overview: ShardOverview) -> None:
     """Say what the manager waits for, and what it can't reach."""
     say(*(f"aegis: {note}" for note in overview.notes))
-
-
-def named_shards(shards: Iterable[GroupId]) -> str:
-    """Return "shard 2" or "shards 2, 5, 7"."""
-    names = [str(shard) for shard in sorted(shards)]
-    return f"{'shard' if len(names) == 1 else 'shards'} {', '.join(names)}"
 
 
 def counted(count: int, noun: str) -> str:

@@ -4,8 +4,9 @@ from msgspec.structs import replace
 
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._server.observability.rows import node_row
-from aegis_replication.cli.shard_output import print_map, steps_of
-from aegis_replication.cli.shard_status import shard_metrics, shard_problems
+from aegis_replication._server.observability.shard_map import steps_of
+from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
+from aegis_replication.cli.shard_output import print_map
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.planning import Move
 
@@ -56,14 +57,14 @@ def test_a_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
 
     assert not list(shard_problems([status("n1", "n1")], unled))
     assert not list(shard_problems([status("n1", None)], WELL))
-    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], unled))
-    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], None))
+    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], unled)).text
+    assert "no leader for shard 2" in next(shard_problems([status("n1", None)], None)).text
 
 
 def test_a_replica_that_is_cut_off_is_named_and_lags():
     nodes = [status("n1", "n1"), status("n2", None, last_index=4, applied_index=4)]
 
-    assert "n2 follows no leader in shard 2" in next(shard_problems(nodes, WELL))
+    assert "n2 follows no leader in shard 2" in next(shard_problems(nodes, WELL)).text
     assert [row["shard_lag_entries"] for row in shard_metrics(nodes, WELL)] == [0, 5]
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.cli.status import _collection_held_up
+from aegis_replication._server.observability.diagnosis import _collection_held_up
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

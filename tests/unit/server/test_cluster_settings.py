@@ -9,7 +9,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.protocol import admin
-from aegis_replication.cli.setting_differences import setting_differences
+from aegis_replication._server.observability.setting_differences import setting_differences
 from aegis_replication.errors import ChangeRefused, ConfigError, LimitExceeded, NotEverywhere, PermissionDenied
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

@@ -110,3 +110,8 @@ def home_of(node: Mapping[str, Any]) -> dict[str, Any]:
     """Return the status of a node's home group (the catalog or the only group); empty if the node did not answer."""
     groups: Mapping[str, dict[str, Any]] = node.get("groups", {})
     return groups.get("0") or groups.get("1", {})
+
+
+def members_of(group: Mapping[str, Any]) -> set[str]:
+    """Return the voters, learners and leaving voters in a replica's status."""
+    return {member for kind in ("voters", "learners", "leaving") for member in group.get(kind, ())}

@@ -1,4 +1,4 @@
-"""Compare the settings that nodes report, for `aegis status`."""
+"""Compare the settings that nodes report."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

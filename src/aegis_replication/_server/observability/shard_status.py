@@ -1,11 +1,12 @@
-"""What `aegis status` adds for a sharded cluster: each node's replicas, and what is wrong with shards."""
+"""The diagnosis of a sharded cluster: each node's replicas, and the problems of shards."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from aegis_replication._base.ids import FIRST_SHARD, GroupId
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview
-from aegis_replication.cli.shard_output import named_shards
+from aegis_replication._server.observability.problems import SHOW_SHARDS, START_NODES, Problem, restart_or_remove
+from aegis_replication._server.observability.shard_map import named_shards
 
 Status = Mapping[str, Any]
 
@@ -25,30 +26,27 @@ def shard_metrics(nodes: Sequence[Status], overview: ShardOverview | None) -> It
         yield {"state": states.get(node["node"]), **(dict.fromkeys(metrics) if "error" in node else metrics)}
 
 
-def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[str]:
-    """Yield a message for each kind of shard problem. Without `overview`, only the nodes' reports are used."""
+def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[Problem]:
+    """Yield each kind of shard problem. Without `overview`, only the nodes' reports are used."""
     leaders, rows = _leaders(nodes), overview.shards if overview else ()
     known = {row.id for row in rows}.union(*map(_replicas, nodes))
     # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
     if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
-        yield (
-            f"no leader for {named_shards(leaderless)}: requests for their keys are blocked; start the nodes that are "
-            "down"
-        )
+        text = f"no leader for {named_shards(leaderless)}: requests for their keys are blocked"
+        yield Problem(f"{text}; start the nodes that are down", (START_NODES,))
     if overview is None:
         return
     short = {row.id: len(row.copies) for row in rows if row.id in overview.under_replicated}
     for count in sorted(set(short.values())):
         named = named_shards(shard for shard in short if short[shard] == count)
-        yield (
-            f"under-replicated, {count} of {overview.sharding.replication_factor} replicas: {named}; see aegis shard "
-            "map"
-        )
+        text = f"under-replicated, {count} of {overview.sharding.replication_factor} replicas: {named}"
+        yield Problem(f"{text}; see aegis shard map", (SHOW_SHARDS,))
     for row in overview.nodes:
         if row.state == "lost" and not row.replicas:
-            yield (
+            yield Problem(
                 f"{row.node} is lost, and its replicas were rebuilt on other nodes: start it, or run  aegis node "
-                f"decommission {row.node}"
+                f"decommission {row.node}",
+                restart_or_remove(row.node, is_sharded=True),
             )
     for node in nodes if overview.is_at_rest else ():
         apart = [
@@ -57,7 +55,8 @@ def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> I
             if replica["leader"] is None and node["node"] in leaders.get(shard, {}).get("voters", ())
         ]
         if apart:
-            yield f"{node['node']} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
+            text = f"{node['node']} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
+            yield Problem(text)
 
 
 def _state(row: NodeRow) -> str:

@@ -1,0 +1,44 @@
+"""Problems of a cluster, and the commands that fix them."""
+
+from typing import Final
+
+import msgspec
+
+from aegis_replication._base.ids import NodeId
+
+
+class Remedy(msgspec.Struct, frozen=True):
+    """A command for an operator, and when or where to run it. Words in capitals are placeholders."""
+
+    when: str
+    command: str
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """One thing that makes a cluster unhealthy."""
+
+    text: str
+    remedies: tuple[Remedy, ...] = ()
+
+
+LIST_MEMBERS: Final = Remedy("To see the members", "aegis node list")
+SHOW_SHARDS: Final = Remedy("To see where the replicas are", "aegis shard map")
+START_NODES: Final = Remedy("Start each node that is down, with its usual options", "aegis node start --data DIR")
+RECOVER: Final = Remedy("If a majority is lost permanently, inspect the survivors", "aegis cluster recover DIR")
+FREE_SPACE: Final = Remedy("Free space on the node's disk; writes then resume", "df -h DIR")
+
+
+def restart_or_remove(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:
+    """Return the remedies for a member that doesn't answer. Removing a member needs a leader."""
+    start = Remedy(f"Start {node} with its usual options", f"aegis node start --name {node} --data DIR")
+    remove = Remedy(f"If {node} won't return", f"aegis node {'decommission' if is_sharded else 'remove'} {node}")
+    return (start, remove) if has_leader else (start,)
+
+
+def rejoin(node: NodeId = "NAME") -> tuple[Remedy, ...]:
+    """Return the steps that give a node a new copy of the data."""
+    return (
+        Remedy("Remove the node, then stop it", f"aegis node remove {node}"),
+        Remedy("On its machine, set its files aside", "aegis wal set-aside DIR"),
+        Remedy("Start it as a new member", f"aegis node start --name {node} --data DIR --join HOST:PORT"),
+    )
