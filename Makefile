@@ -19,6 +19,7 @@ endif
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 POSTGRES_INSTALLED := $(VENV)/.postgres-installed
+ACCEPTANCE_INSTALLED := $(VENV)/.acceptance-installed
 DOCS_INSTALLED := $(VENV)/.docs-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
 
@@ -42,7 +43,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-grpc test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install demo test test-long test-postgres test-grpc test-browser test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -64,6 +65,10 @@ $(INSTALLED): requirements/dev.txt requirements/build.txt pyproject.toml | $(BIN
 
 $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
+	@touch $@
+
+$(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/acceptance.txt
 	@touch $@
 
 $(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
@@ -92,6 +97,9 @@ test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, und
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \
 		-W ignore::pytest.PytestAssertRewriteWarning
+
+test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
+	$(BIN)/pytest tests/browser
 
 test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
 	$(BIN)/pytest tests/interop/test_etcdctl.py
@@ -162,6 +170,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
 	$(LOCK) $(LOCK_ARGS) --group docs -c requirements/dev.txt -o requirements/docs.txt
+	$(LOCK) $(LOCK_ARGS) --group acceptance -c requirements/docs.txt -c requirements/dev.txt -o requirements/acceptance.txt
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -o requirements/postgres.txt
 

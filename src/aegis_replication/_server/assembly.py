@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final, Protocol, TypeAlias
 
 from aegis_replication._base.ids import DATA_GROUP, NodeId
+from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
@@ -37,7 +38,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
-from aegis_replication.transport.kinds import ITERATIONS, TransportKind, with_scheme
+from aegis_replication.transport.kinds import ITERATIONS, TransportKind, dialed_by, with_scheme
 from aegis_replication.transport.listening import Port, take_port
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
@@ -237,7 +238,12 @@ class AdminPort(Protocol):
 
 
 def make_http_port(
-    node: Node, listen: str, *, setting: str = "http", credentials: Credentials | None = None
+    node: Node,
+    listen: str,
+    *,
+    setting: str = "http",
+    credentials: Credentials | None = None,
+    kind: TransportKind = "tcp",
 ) -> AdminPort:
     """Return the node's port for probes and monitoring at "host:port", which the caller starts and stops.
 
@@ -248,6 +254,8 @@ def make_http_port(
         from aegis_replication._server.http.pages import pages
         from aegis_replication._server.http.port import HttpPort
         from aegis_replication._server.http.port_metrics import client_metrics, http_metrics, peer_metrics, tls_metrics
+        from aegis_replication._server.http.status_page.document import document
+        from aegis_replication._server.http.status_page.monitor import ClusterMonitor
     made = HttpPort(node.id, listen=listen, setting=setting, credentials=credentials)
     sources: list[Source] = [partial(node_metrics, node), partial(http_metrics, made)]
     if isinstance(node.peer_transport, TcpPeerTransport):
@@ -256,7 +264,11 @@ def make_http_port(
     made.guard = lambda: node.guard if node.has_started else None
     if credentials:
         sources.append(partial(tls_metrics, credentials))
-    made.pages = pages(node, metrics_page(sources))
+    is_certified = credentials is not None and credentials.tls.mode == "require"
+    dialer = TcpDialer(node.options.cluster, credentials, kind=dialed_by(kind))
+    monitor = ClusterMonitor(node, dialer, needs_token=lambda: bool(node.guard.users) and not is_certified)
+    made.background = monitor.run
+    made.pages = pages(node, metrics_page(sources)) | {"/ui": lambda request: document(), "/ui/state": monitor.state}
     return made
 
 

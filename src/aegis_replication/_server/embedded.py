@@ -229,7 +229,7 @@ class EmbeddedNode:
             node = self._assemble(storage, machine, port)
             serve_health(node, self.kind)
             if self._http:
-                self.http_port = make_http_port(node, self._http, credentials=self.credentials)
+                self.http_port = make_http_port(node, self._http, credentials=self.credentials, kind=self.kind)
                 await self.http_port.start()
             await node.start()
             self._remember_address()

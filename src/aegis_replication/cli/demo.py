@@ -232,7 +232,13 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     if cluster.sharding:
         say("  shards   aegis shard map      (and aegis shard lookup hello, aegis node drain n1)")
     if http_addresses:
+        # A follower's page stays up when the leader is killed.
+        shown = next((row for row in rows if row["role"] != "leader"), rows[0])["http"]
+        hint = "import the client certificate into the browser first" if cluster.tls else "the status page"
+        say(f"  browser  {'https' if cluster.tls else 'http'}://{shown}/ui      ({hint})")
         say(f"  probes   {curl}://{http_addresses[0]}/readyz      (and /livez, /metrics, /v1/status)")
+    else:
+        say("  browser  for a status page, install the http extra: pip install 'aegis-replication[http]'")
     say(f'  python   async with aegis.connect("{cluster.url}"{tls}) as db: await db.get("hello")')
     say(f"try:  aegis demo kill {leader}   (your writes go on)          Ctrl-C stops{_removes(cluster)}")
 

@@ -255,7 +255,9 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     http, credentials = None, credentials_of(node)
     signals.credentials = credentials
     if settings.node.http:
-        http = make_http_port(node, settings.node.http, setting="node.http", credentials=credentials)
+        http = make_http_port(
+            node, settings.node.http, setting="node.http", credentials=credentials, kind=settings.transport.kind
+        )
     gc.collect()  # before there is a large state, which takes long to visit
     starting = asyncio.ensure_future(_start(node, http))
     if not await _is_done_before(stopped, starting):

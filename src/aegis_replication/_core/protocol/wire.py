@@ -131,6 +131,9 @@ ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mut
 SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
 RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS))
 
+WITH_ACTIVITY: Final = b"activity"
+"""The body of a STATUS request that also asks for the status page's samples. Earlier releases ignore any body."""
+
 
 def routed_to(*routes: Route) -> tuple[int, ...]:
     """Return the numbers of the request kinds that have one of these routes."""

@@ -1,6 +1,6 @@
-"""HTTP requests and responses. A response is JSON or text, never HTML."""
+"""HTTP requests and responses."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
 import msgspec
@@ -23,8 +23,12 @@ class Request(msgspec.Struct, frozen=True):
     is_encrypted: bool = False
     certified: Certified | None = None  # by the caller's certificate
     address: str = "?"  # of the caller
-    token_digest: bytes = b""  # of the token in the header Authorization
+    token: bytes = b""  # from the header Authorization
     subject_error: str = ""  # why the subject of the caller's certificate is invalid
+
+    def __repr__(self) -> str:
+        """Return the method and the path. The token must never reach a log."""
+        return f"Request({self.method!r}, {self.path!r})"
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -36,7 +40,7 @@ class Answer(msgspec.Struct, frozen=True):
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Page: TypeAlias = Callable[[Request], Answer]
+Page: TypeAlias = Callable[[Request], Answer | Awaitable[Answer]]
 
 
 def as_json(value: Any, status: int = 200) -> Answer:

@@ -8,7 +8,6 @@ from typing import Final, Protocol
 import h11
 import msgspec
 
-from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._server.http.answer import Answer, Request, error
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, remote_address
@@ -157,7 +156,7 @@ class HttpConnection:
             is_encrypted(self._writer.transport),
             certified_of(self._writer.transport),
             self.remote,
-            digest_of(token.strip().encode()) if scheme.lower() == "bearer" else b"",
+            token.strip().encode() if scheme.lower() == "bearer" else b"",
             subject_error_of(self._writer.transport),
         )
 

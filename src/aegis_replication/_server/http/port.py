@@ -3,12 +3,15 @@
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
 
 from aegis_replication._base.forks import in_children
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.auth.rights import Rights
+from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._server.http.answer import Answer, Page, Request, error
 from aegis_replication._server.http.connection import HttpConnection, HttpLimits
 from aegis_replication.transport.addresses import Address, is_loopback, parse_address
@@ -28,6 +31,7 @@ _NO_TLS: Final = error(400, "this port requires TLS: use https://")
 _NO_CERTIFICATE: Final = error(403, "this page requires a certificate: show one that `aegis cert client` has made")
 _NO_USER: Final = error(401, "show a user's token or certificate", ("WWW-Authenticate", "Bearer"))
 _PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
+_SIGN_IN: Final = "/ui"  # holds no data, and asks a browser's user for a token
 
 
 class PageGuard(Protocol):
@@ -62,6 +66,7 @@ class HttpPort:
         self._setting = setting
         self.credentials = credentials
         self.guard: Callable[[], PageGuard | None] = lambda: None  # None until there is a node to tell about
+        self.background: Callable[[], Coroutine[Any, Any, None]] | None = None  # runs while the port listens
         self.address = listen  # the bound address, once started
         self.connections: set[HttpConnection] = set()
         self.requests: Counter[tuple[str, int]] = Counter()  # by path ("other" if there is no such page) and status
@@ -70,6 +75,7 @@ class HttpPort:
         self.report: Reporter
         self._is_private = is_loopback(parse_address(listen, what=setting, any_port=True))
         self._port: Port | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._turn: asyncio.Lock
 
     async def start(self) -> None:
@@ -78,6 +84,8 @@ class HttpPort:
         accept = with_tls(self.accept, self.credentials, self._on_stranger, port="http")
         self._port = await listen(accept, self.address, what=self._setting, backlog=128)
         self.address = self._port.address
+        if self.background is not None:
+            self._tasks = [asyncio.create_task(self.background())]
 
     def open(self) -> None:
         """Prepare to answer on the running event loop. `start` does this too."""
@@ -89,7 +97,7 @@ class HttpPort:
         if self._port is not None:
             self._port.close()
             self._port = None
-        tasks = [connection.task for connection in self.connections]
+        tasks = [*self._tasks, *(connection.task for connection in self.connections)]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -141,13 +149,13 @@ class HttpPort:
         """Return the answer to a request. Each is made in a turn of the event loop of its own."""
         async with self._turn:
             await asyncio.sleep(0)
-            answer, delay_seconds = self._answer(request)
+        answer, delay_seconds = await self._answer(request)  # begins in the same turn
         if delay_seconds:
             await asyncio.sleep(delay_seconds)
         self.requests[request.path if request.path in self.pages else "other", answer.status] += 1
         return answer
 
-    def _answer(self, request: Request) -> tuple[Answer, float]:
+    async def _answer(self, request: Request) -> tuple[Answer, float]:
         """Return as much of the answer as the caller may see, and for how many seconds it has to wait.
 
         An unauthenticated probe gets the status alone. That shows whether a token is valid, so a wrong one is a
@@ -155,18 +163,27 @@ class HttpPort:
         """
         guard, origin = self.guard(), Origin(request.address, request.certified, request.subject_error)
         is_probe, delay_seconds = request.path in _PROBES, 0.0
+        digest = request.token and digest_of(request.token)
         if self.credentials and self.credentials.client_refusal(request.certified, is_encrypted=request.is_encrypted):
             if not request.is_encrypted:
                 return _NO_TLS, 0.0
             if not is_probe:
                 return error(403, request.subject_error) if request.subject_error else _NO_CERTIFICATE, 0.0
-        elif guard is None or guard.identify(origin, request.token_digest) is not None:
-            return self._find_page(request), 0.0
-        elif request.token_digest or not is_probe:
-            delay_seconds = guard.note_stranger(origin, request.token_digest)
-        return Answer(self._find_page(request).status, b"{}\n") if is_probe else _NO_USER, delay_seconds
+        elif guard is None or guard.identify(origin, digest) is not None:
+            return await self._find_page(request), 0.0
+        elif digest or not is_probe:
+            delay_seconds = guard.note_stranger(origin, digest)
+        return await self._answer_stranger(request), delay_seconds
 
-    def _find_page(self, request: Request) -> Answer:
+    async def _answer_stranger(self, request: Request) -> Answer:
+        """Return a probe's status code without its body, or 401 for any other page."""
+        if request.path in _PROBES:
+            return Answer((await self._find_page(request)).status, b"{}\n")
+        if request.path == _SIGN_IN and (page := await self._find_page(request)).status == 200:
+            return replace(page, status=_NO_USER.status, headers=page.headers + _NO_USER.headers)
+        return _NO_USER
+
+    async def _find_page(self, request: Request) -> Answer:
         """Return the page that is asked for, or why there is none."""
         if request.method not in ("GET", "HEAD"):
             return error(405, "everything here is read-only: use GET or HEAD", ("Allow", "GET, HEAD"))
@@ -178,7 +195,8 @@ class HttpPort:
         if page is None:
             return error(404, f"there is no such page; there are {', '.join(self.pages)}")
         try:
-            return page(request)
+            answer = page(request)
+            return answer if isinstance(answer, Answer) else await answer
         except Exception:  # a bug in a page must not end the node
             if request.path not in self._failed:  # one log line is enough to find the bug
                 self._failed.add(request.path)

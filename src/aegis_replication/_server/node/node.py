@@ -51,6 +51,7 @@ from aegis_replication._server.node.startup import (
 )
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
+from aegis_replication._server.observability.activity import NodeActivity
 from aegis_replication.errors import CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
 from aegis_replication.log import LogWrite
@@ -125,6 +126,7 @@ class Node:
         self._stopping: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
         self._readiness = Readiness()
+        self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
         self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
         self._next_warning_at = 0.0  # when the log may warn again that the event loop stalled
@@ -357,7 +359,8 @@ class Node:
                 if kind == wire.LOGIN:
                     continue
             if kind == wire.STATUS:
-                reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(self.status())))])
+                status = _encode(self.status(with_activity=body == wire.WITH_ACTIVITY))
+                reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, status))])
             elif kind == wire.BACKUP and body:
                 chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])
@@ -539,8 +542,13 @@ class Node:
             return {"running": NOT_RUNNING[self._phase]}
         return self._readiness.check_node(self.engine, is_draining=self._drain.has_begun) | self.liveness()
 
-    def status(self) -> dict[str, Any]:
-        """Return the status of a started node as plain values."""
+    def sample_activity(self) -> None:
+        """Record a started node's throughput and latency since the last call, for the status page."""
+        proposals = [replica.proposals for replica in self.engine.replicas.values()]
+        self._activity.sample(time.time(), self.news.requests, proposals)
+
+    def status(self, *, with_activity: bool = False) -> dict[str, Any]:
+        """Return the status of a started node as plain values, and optionally the samples of `sample_activity`."""
         status = node_status(
             self.options,
             self.engine,
@@ -556,4 +564,7 @@ class Node:
                 "elections": self.news.all_elections,
             },
         )
+        if with_activity:
+            age_seconds = None if self.engine.founding is None else status["uptime_s"]
+            status["activity"] = msgspec.to_builtins(self._activity.report(time.time(), age_seconds))
         return status | self._settings.status()

@@ -16,7 +16,7 @@ from aegis_replication._server.observability.problems import (
     rejoin,
     restart_or_remove,
 )
-from aegis_replication._server.observability.rows import home_of, members_of, node_row
+from aegis_replication._server.observability.rows import home_of, members_of, node_row, own_summary
 from aegis_replication._server.observability.setting_differences import setting_differences
 from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, minor_version
@@ -65,6 +65,18 @@ def diagnose(nodes: list[dict[str, Any]], shards: ShardOverview | Exception | No
         "" if is_sharded else _mixed_python(rows),
     )
     return Diagnosis(leader, rows, is_sharded, overview, problems, differences, [note for note in notes if note])
+
+
+def diagnose_alone(status: dict[str, Any], overview: ShardOverview | None, why: str) -> Diagnosis:
+    """Return the diagnosis from one node's status. `why` explains that the other nodes can't be asked."""
+    own = own_summary(status, overview)
+    problems = [Problem(text) for text in own["troubles"]]
+    absent = members_of(home_of(status)) - {status["node"], *status["connected_peers"]}
+    problems += [Problem(f"{status['node']} has no connection to {node}") for node in sorted(absent)]
+    rows, is_sharded = own["nodes"], _is_sharded([status])
+    if is_sharded:
+        rows = [row | metrics for row, metrics in zip(rows, shard_metrics([status], overview), strict=True)]
+    return Diagnosis(own["leader"], rows, is_sharded, overview, problems, [], [why])
 
 
 def catalog_address(nodes: list[dict[str, Any]]) -> str | None:

@@ -1,0 +1,122 @@
+"""Collects the state of the cluster for the status page, and samples the node's own activity."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
+from aegis_replication._server.http.answer import Answer, Request, error
+from aegis_replication._server.http.pages import Observed
+from aegis_replication._server.http.status_page.links import NodeLinks
+from aegis_replication._server.http.status_page.state import page_state
+from aegis_replication._server.observability.activity import SLOT_SECONDS, ClusterActivity
+from aegis_replication._server.observability.diagnosis import Diagnosis, catalog_address, diagnose, diagnose_alone
+from aegis_replication._server.observability.survey import Survey
+from aegis_replication.errors import AegisError, Unavailable
+
+FRESH_SECONDS: Final = 1.0
+"""All viewers share one state for this long, so that the load on the cluster doesn't depend on their number."""
+
+IDLE_SECONDS: Final = 10.0
+"""The connections to other nodes are closed when nobody has asked for this long."""
+
+
+class Monitored(Observed, Protocol):
+    """The node interface that the monitor uses."""
+
+    def sample_activity(self) -> None:
+        """Record the throughput and latency since the last call."""
+
+    def status(self, *, with_activity: bool = False) -> dict[str, Any]:
+        """Return the node's status, and optionally its samples."""
+
+
+class ClusterMonitor:
+    """Asks all nodes for their status as `aegis status` does, but only while somebody views the page.
+
+    `needs_token` says whether the other nodes require the viewer's token, because this node has no certificate to show.
+    """
+
+    def __init__(self, node: Monitored, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
+        self._node, self._needs_token = node, needs_token
+        self._links = NodeLinks(dialer)
+        self._activity = ClusterActivity()
+        self._lock = asyncio.Lock()
+        self._answer: Answer
+        self._collected_at = -inf
+
+    async def run(self) -> None:
+        """Sample the node's activity and close idle connections, until cancelled."""
+        try:
+            while True:
+                if self._node.has_started:
+                    self._node.sample_activity()
+                if self._age_seconds > IDLE_SECONDS:
+                    self._links.close()
+                await asyncio.sleep(SLOT_SECONDS - time.time() % SLOT_SECONDS + 0.01)  # timers may fire early
+        finally:
+            self._links.close()
+
+    async def state(self, request: Request) -> Answer:
+        """Return the state of the cluster, or 503 before the node has started."""
+        if not self._node.has_started:
+            return error(503, f"{self._node.id} is still starting")
+        async with self._lock:
+            if self._age_seconds >= FRESH_SECONDS:
+                state = await self._collect(request.token if self._needs_token() else b"")
+                self._answer = Answer(200, msgspec.json.encode(state))
+                self._collected_at = asyncio.get_running_loop().time()
+        return self._answer
+
+    @property
+    def _age_seconds(self) -> float:
+        """The time since the state was last collected."""
+        return asyncio.get_running_loop().time() - self._collected_at
+
+    async def _collect(self, token: bytes) -> dict[str, Any]:
+        """Return the current state of the cluster."""
+        own = self._keep_activity(self._node.status(with_activity=True))
+        unlisted = [peer for peer, address in own["addresses"].items() if ":" not in address]
+        if unlisted:  # nodes inside programs need no client port
+            note = f"only {own['node']} is shown: there is no client port at {', '.join(unlisted)}"
+            diagnosis = diagnose_alone(own, self._node.shard_overview(), note)
+        else:
+            diagnosis = await self._diagnose(own, token)
+        return page_state(own, diagnosis, self._activity.points([row["node"] for row in diagnosis.rows], time.time()))
+
+    async def _diagnose(self, own: dict[str, Any], token: bytes) -> Diagnosis:
+        """Ask the other nodes, and return the diagnosis."""
+        survey = Survey([own["client_address"]])
+        survey.add([own])
+        while survey.waiting:
+            survey.add(await asyncio.gather(*(self._ask_status(address, token) for address in survey.waiting)))
+        nodes = survey.nodes()
+        address = catalog_address(nodes)
+        if address is None:
+            return diagnose(nodes, None)
+        if address == own["client_address"]:
+            return diagnose(nodes, self._node.shard_overview() or Unavailable("the catalog's leader is new"))
+        try:
+            reply = await self._links.ask(address, wire.MANAGE, encode_management(Describe()), token)
+        except AegisError as failure:
+            return diagnose(nodes, failure)
+        return diagnose(nodes, msgspec.convert(reply, ShardOverview))
+
+    async def _ask_status(self, address: str, token: bytes) -> dict[str, Any]:
+        """Return the status of the node at `address`, or {"error": why}."""
+        try:
+            return self._keep_activity(await self._links.ask(address, wire.STATUS, wire.WITH_ACTIVITY, token))
+        except AegisError as failure:
+            return {"error": str(failure)}
+
+    def _keep_activity(self, status: dict[str, Any]) -> dict[str, Any]:
+        """Move the samples out of a node's status, and return the status. Earlier releases send no samples."""
+        if report := status.pop("activity", None):
+            self._activity.add(status["node"], report, time.time())
+        return status

@@ -1,0 +1,158 @@
+"""The server's side of the status page. tests/browser runs the page itself."""
+
+import asyncio
+import json
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from aegis_replication._core.auth.rules import digest_of
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
+from aegis_replication._server.http.answer import Request, as_json
+from aegis_replication._server.http.port import HttpPort
+from aegis_replication._server.http.status_page.document import document
+from aegis_replication._server.http.status_page.monitor import FRESH_SECONDS, IDLE_SECONDS, ClusterMonitor
+from aegis_replication._server.http.status_page.state import SHARDS_MAX, page_state
+from aegis_replication._server.observability.diagnosis import Diagnosis
+from aegis_replication.errors import Unavailable
+from aegis_replication.shard.catalog import Sharding
+from tests.support import virtual_time
+
+NODES = ("n1", "n2", "n3")
+
+
+class FakeCluster:
+    """Three nodes that n2 leads. Acts as the node n1 and as its dialer."""
+
+    id, has_started = "n1", True
+
+    def __init__(self):
+        self.addresses = {node: f"{node}:7480" for node in NODES}
+        self.dead, self.hung, self.open = set(), set(), set()
+        self.dials, self.requests = [], []
+
+    def status(self, node="n1", *, with_activity=False):
+        group = {"role": "leader" if node == "n2" else "follower", "term": 1, "leader": "n2", "voters": NODES}
+        return {
+            "node": node,
+            "cluster": "tests",
+            "client_address": self.addresses[node],
+            "addresses": self.addresses,
+            "connected_peers": sorted({*NODES} - self.dead - {node}),
+            "groups": {"1": group},
+        }
+
+    def shard_overview(self):
+        return None
+
+    def sample_activity(self):
+        pass
+
+    async def dial(self, address, *, timeout, on_replies, on_lost):
+        node = address.partition(":")[0]
+        self.dials.append(node)
+        if node in self.dead:
+            raise Unavailable(f"{address} can't be reached")
+
+        def send(packet):
+            kind, _, number = wire.REQUEST_HEAD.unpack_from(packet, wire.LENGTH.size)
+            self.requests.append((node, kind, packet[wire.LENGTH.size + wire.REQUEST_HEAD.size :]))
+            if node not in self.hung:
+                body = msgspec.msgpack.encode(self.status(node) if kind == wire.STATUS else "user")
+                on_replies([wire.encode_reply(number, wire.OK, body)[wire.LENGTH.size :]])
+
+        self.open.add(node)
+        hello = SimpleNamespace(features=CHECKS_ACCESS)
+        return SimpleNamespace(hello=hello, send=send, close=lambda: self.open.remove(node))
+
+
+def state_of(cluster, *, needs_token=False):
+    monitor = ClusterMonitor(cluster, cluster, lambda: needs_token)
+    return json.loads(virtual_time.run(monitor.state(Request(token=b"secret"))).body)
+
+
+def test_viewers_share_requests_and_connections_which_close_when_nobody_looks():
+    cluster = FakeCluster()
+    monitor = ClusterMonitor(cluster, cluster, lambda: False)
+
+    async def view():
+        running = asyncio.create_task(monitor.run())
+        await asyncio.sleep(IDLE_SECONDS)
+        assert not cluster.dials
+        for _ in range(3):
+            await asyncio.gather(*(monitor.state(Request()) for _ in range(20)))
+            await asyncio.sleep(2 * FRESH_SECONDS)
+        assert cluster.open == {"n2", "n3"}
+        await asyncio.sleep(2 * IDLE_SECONDS)
+        assert not cluster.open
+        running.cancel()
+
+    virtual_time.run(view())
+
+    assert (cluster.dials, len(cluster.requests)) == (["n2", "n3"], 6)
+
+
+@pytest.mark.parametrize("fault", ["dead", "hung"])
+def test_a_silent_node_is_a_problem_with_commands(fault):
+    cluster = FakeCluster()
+    getattr(cluster, fault).add("n3")
+
+    state = state_of(cluster)
+
+    [problem] = state["problems"]
+    assert [row["role"] for row in state["nodes"]] == ["follower", "leader", "unreachable"]
+    assert problem["text"].startswith("n3: n3:7480 ")
+    assert problem["remedies"][-1]["command"] == "aegis node remove n3"
+    assert cluster.open == {"n2"}
+
+
+@pytest.mark.parametrize("needs_token", [False, True])
+def test_the_token_is_passed_on_only_if_the_node_has_no_other_proof(needs_token):
+    cluster = FakeCluster()
+
+    state = state_of(cluster, needs_token=needs_token)
+
+    assert (("n2", wire.LOGIN, b"secret") in cluster.requests) == needs_token
+    assert "secret" not in json.dumps(state) + repr(Request(token=b"secret"))
+
+
+def test_nodes_without_client_ports_are_not_taken_for_dead():
+    cluster = FakeCluster()
+    cluster.addresses = dict.fromkeys(NODES, "")
+
+    healthy = state_of(cluster)
+    cluster.dead.add("n3")
+    degraded = state_of(cluster)
+
+    assert (healthy["leader"], healthy["problems"], cluster.dials) == ("n2", [], [])
+    assert healthy["notes"][0].startswith("only n1 is shown")
+    assert [problem["text"] for problem in degraded["problems"]] == ["n1 has no connection to n3"]
+
+
+def test_a_large_shard_map_is_cut_but_keeps_the_unhealthy_shards():
+    shards = tuple(ShardRow(number, ("n1",), ("n1",), "n1" if number != 900 else None, 1, 1) for number in range(1000))
+    nodes = (NodeRow("n1", "up", True, 0.0, "", "", 1000, 999, 0, 0),)
+    overview = ShardOverview(1, Sharding(), shards, nodes, (950,), (), (), 0.0, 0, 0, ())
+
+    shown = page_state(FakeCluster().status(), Diagnosis("n1", [], True, overview, [], [], []), [])["shards"]
+
+    assert (shown["count"], len(shown["rows"])) == (1000, SHARDS_MAX)
+    assert [row["id"] for row in shown["rows"][-2:]] == [900, 950]
+
+
+async def test_a_stranger_gets_401_with_the_sign_in_form_and_no_state():
+    port = HttpPort("n1", {"/ui": lambda request: document(), "/ui/state": lambda _: as_json("n1")}, listen="[::1]:0")
+    port.guard = lambda: SimpleNamespace(
+        identify=lambda origin, digest: digest == digest_of(b"right") or None, note_stranger=lambda *_: 0.0
+    )
+    port.open()
+
+    form = await port.answer(Request(path="/ui"))
+    states = [await port.answer(Request(path="/ui/state", token=token)) for token in (b"", b"wrong", b"right")]
+
+    assert (form.status, form.body) == (401, document().body)
+    assert dict(form.headers)["Content-Security-Policy"].startswith("default-src 'none'; style-src 'sha256-")
+    assert [(state.status, b"n1" in state.body) for state in states] == [(401, False), (401, False), (200, True)]
