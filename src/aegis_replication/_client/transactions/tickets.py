@@ -16,7 +16,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX
 from aegis_replication._core.transactions.reservations import POLL_MS, Reserve, Standing
 from aegis_replication.errors import AegisError
-from aegis_replication.state_machine.commands import Priority
+from aegis_replication.state_machine.commands import KeyValue, Priority
 from aegis_replication.state_machine.message import Footprint
 
 _RELEASE_SECONDS: Final = 1.0
@@ -26,12 +26,13 @@ _STANDING: Final = msgspec.msgpack.Decoder(Standing)
 class Ticket:
     """The age of one transaction, and its reservations in any number of shards."""
 
-    __slots__ = ("_asked", "_owner", "_since_us")
+    __slots__ = ("_asked", "_owner", "_since_us", "values")
 
     def __init__(self) -> None:
         self._owner = secrets.randbits(63)
         self._since_us = 0  # assigned by the first leader that is asked
         self._asked: dict[GroupId, Group] = {}
+        self.values: dict[bytes, KeyValue | None] = {}  # sent with the last grants, and possibly outdated
 
     def priorities(self) -> list[Priority]:
         """Return the operations that must end the transaction's batch, so that it passes its own reservations."""
@@ -54,15 +55,18 @@ class Ticket:
             requests = {shard: Reserve(self._owner, self._since_us, hold_ms, parts[shard]) for shard in shards}
             replies = [_send(groups[shard], requests[shard], seconds_until(deadline)) for shard in shards]
             standings = [*map(_STANDING.decode, await asyncio.gather(*replies))]
-            for standing in standings:
+            for shard, standing in zip(shards, standings, strict=True):
                 if not standing.since_us:
                     raise AegisError("the leader takes no reservations")
                 self._since_us = standing.since_us
+                for key, item in zip(parts[shard].read, standing.values, strict=False):
+                    self.values[key] = None if item is None else KeyValue(key, item.value, item.version)
             return all(standing.is_granted for standing in standings)
 
         try:
             with suppress(AegisError):  # reservations are optional, and the attempt itself reports a lasting error
                 while not is_granted and asyncio.get_running_loop().time() < deadline:
+                    self.values = {}
                     is_granted = await ask(first) and await ask(*others)
         finally:
             if not is_granted:

@@ -17,6 +17,7 @@ from aegis_replication._client.spans import contains, range_query, scan_pages
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
+from aegis_replication._client.transactions.read_ahead import ReadAhead
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -95,6 +96,7 @@ class Transaction:
     """
 
     __slots__ = (
+        "_ahead",
         "_begun_at",
         "_conflict",
         "_deadline",
@@ -151,6 +153,7 @@ class Transaction:
         self._written: dict[bytes, bytes | None] = {}
         self._enlistment: Enlistment | None = None
         self._ranges = Ranges()
+        self._ahead: ReadAhead | None = None
         self._begun_at: float | None = None  # the time of this attempt's first request
         self._submitted_at: float | None = None
 
@@ -183,16 +186,19 @@ class Transaction:
 
     async def _fetch(self, missing: Sequence[bytes]) -> None:
         """Read keys from the cluster, and record them for validation."""
-        if missing:
-            self._require_capacity(len(missing))
-            attempt = self._tries
+        if not missing:
+            return
+        self._require_capacity(len(missing))
+        attempt, seconds = self._tries, self._time_left()
+        found = None if self._ahead is None else self._ahead.take(missing)
+        if found is None:
             try:
-                found = await self._get_many([*missing], READINGS[QUORUM], self._time_left(), name=READ)
+                found = await self._get_many([*missing], READINGS[QUORUM], seconds, name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
-            for name, item in zip(missing, found, strict=True):
-                self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+        for name, item in zip(missing, found, strict=True):
+            self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
 
     def _shown(self, name: bytes) -> KeyValue | None:
         """Return what this transaction sees at a key that it has read or written."""
@@ -370,7 +376,7 @@ class Transaction:
         OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._require_open()
-        if not (self._written or self._ranges.cleared or self._enlistment or self._has_several_reads()):
+        if not (self._written or self._ranges.cleared or self._enlistment or self._needs_validation()):
             self._state = TransactionState.COMMITTED
             self._release()
             return
@@ -459,12 +465,17 @@ class Transaction:
         elif isinstance(error, AegisError) or not await self._is_outdated():
             raise error
         self._tries += 1
-        if not await self._reserve(keys):
+        is_reserved = await self._reserve(keys)
+        if not is_reserved:
             pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
             if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time() + pause:
                 raise error
             await asyncio.sleep(pause)
+        earlier, has_read_ahead = self._read, self._has_read_ahead
         self._begin()
+        # An attempt whose own code changes a key before reading it would fail after every read-ahead.
+        if is_reserved and self._ticket is not None and not has_read_ahead:
+            self._ahead = ReadAhead(self._ticket.values, earlier)
 
     def _keys_to_reserve(self) -> Footprint:
         """Return what this attempt has accessed, together with the earlier attempts unless that is too much."""
@@ -487,13 +498,18 @@ class Transaction:
         if self._ticket is not None:
             self._ticket.release()
 
-    def _has_several_reads(self) -> bool:
-        """Return whether the reads may show different moments. A single read needs no validation."""
-        return len(self._read) + len(self._ranges.checks) > 1
+    @property
+    def _has_read_ahead(self) -> bool:
+        """Whether this attempt has used values that came with its reservations."""
+        return self._ahead is not None and self._ahead.was_used
+
+    def _needs_validation(self) -> bool:
+        """Return whether the reads may be outdated or show different moments. A single linearizable read does not."""
+        return len(self._read) + len(self._ranges.checks) > 1 or self._has_read_ahead
 
     async def _is_outdated(self) -> bool:
         """Return whether a key or range that was read has changed since; False if the cluster doesn't answer."""
-        if not self._has_several_reads():
+        if not self._needs_validation():
             return False
         self._written.clear()
         self._ranges.cleared.clear()

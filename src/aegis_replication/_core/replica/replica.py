@@ -44,6 +44,7 @@ from aegis_replication.errors import (
 from aegis_replication.log import FORMAT_COORDINATION, NOTHING
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
+from aegis_replication.state_machine.commands import GetMany, encode_query
 from aegis_replication.state_machine.coordination import Renew
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -316,6 +317,15 @@ class Replica:
             replies.append(self._disk_full_reply(caller))
         elif reason := self.intake.add(body, caller, self.commands.applied):
             replies.append(reply_with(caller, wire.OVERLOADED, reason))
+
+    def peek(self, query: GetMany) -> Any:
+        """Return the result of `query` on the applied state, without confirming leadership; None if unreadable."""
+        if self.ticker is None or self.commands.unfinished_entry is not None:
+            return None
+        try:
+            return self.machine.query(encode_query(query))
+        except CorruptRecord:
+            return None
 
     def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""

@@ -19,13 +19,17 @@ from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX, Commi
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.log import FORMAT_COORDINATION
-from aegis_replication.state_machine.commands import Batch, Priority, encode_command
+from aegis_replication.state_machine.commands import Batch, GetMany, Item, Priority, encode_command
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, StrictArray
 
 POLL_MS: Final = 500
 """A Reserve is answered after this time at the latest, and keeps its place for as long again while the client repeats
 it. All queued reservations of a dead client therefore lapse together."""
+
+VALUES_MAX: Final = 100
+VALUE_BYTES_MAX: Final = 64 * 1024
+"""A grant carries the values of the keys that are reserved for reading, up to this number and total size."""
 
 _SKEW_US_MAX: Final = 60_000_000  # how far the ages from other leaders may advance this leader's clock
 
@@ -51,6 +55,7 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
 
     since_us: int = 0
     is_granted: bool = False
+    values: tuple[Item | None, ...] = ()  # of all keys that are read, or none. Leadership is not confirmed for them.
 
 
 _RESERVE: Final = msgspec.msgpack.Decoder(Reserve)
@@ -69,6 +74,7 @@ class _Reservation(msgspec.Struct):
 
     age: Age
     locks: LockSet
+    read: tuple[bytes, ...]
     hold_ms: int
     size_bytes: int
     caller: Caller | None  # who waits for the Standing
@@ -104,6 +110,9 @@ class Leader(Protocol):
     def admit(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Queue a checked command for the log, or refuse it."""
 
+    def peek(self, query: GetMany) -> Any:
+        """Return the result of `query` on the applied state, or a Failure; None if the state can't be read now."""
+
 
 class Reservations:
     """The service for RESERVE requests on one leader, and the writes that wait for its reservations."""
@@ -129,7 +138,9 @@ class Reservations:
             return
         self._clock_us = max(self._clock_us, min(request.since_us, 1000 * self._leader.wall_ms + _SKEW_US_MAX))
         age, locks = (request.since_us or self._stamp(), request.owner), LockSet(request.keys)
-        self._by_owner[request.owner] = _Reservation(age, locks, request.hold_ms, len(body), caller, now_ms + POLL_MS)
+        self._by_owner[request.owner] = _Reservation(
+            age, locks, request.keys.read, request.hold_ms, len(body), caller, now_ms + POLL_MS
+        )
         self._size_bytes += len(body)
 
     def hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
@@ -162,7 +173,7 @@ class Reservations:
             self._due_ms = min([now_ms + POLL_MS, *[each.due_ms for each in self._by_owner.values()]])
         for each in self.active.values():
             if each.caller is not None and each.barrier <= self._leader.applied:
-                replies.append(reply_with(each.caller, wire.OK, Standing(each.age[0], True)))
+                replies.append(reply_with(each.caller, wire.OK, Standing(each.age[0], True, self._values(each.read))))
                 each.caller, each.due_ms = None, now_ms + each.hold_ms
         return bool(self._by_owner)
 
@@ -172,6 +183,13 @@ class Reservations:
         callers += [write.caller for write in self._writes]
         self._by_owner, self.active, self._writes, self._size_bytes = {}, {}, [], 0
         return callers
+
+    def _values(self, keys: tuple[bytes, ...]) -> tuple[Item | None, ...]:
+        """Return what `keys` hold; nothing if they are locked or exceed the limits."""
+        found = self._leader.peek(GetMany(keys)) if 0 < len(keys) <= VALUES_MAX else None
+        if type(found) is not list or sum(len(stored[0]) for stored in found if stored) > VALUE_BYTES_MAX:
+            return ()
+        return tuple([stored and Item(*stored) for stored in found])
 
     def _stamp(self) -> int:
         """Return the current time in microseconds, later than all ages seen so far."""

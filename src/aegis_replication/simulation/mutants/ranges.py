@@ -6,12 +6,13 @@ from msgspec.structs import replace
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.transactions.commands import Commit, Vote
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, Summarize
+from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, Summarize, encode_query
 from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import NO_KEYS
@@ -81,6 +82,11 @@ RANGES = (
         "reservation_never_lapses",
         "a dead client keeps its reservations",
         instead(Reservations, "_expire", lambda table, now_ms, replies: None),
+    ),
+    _mutant(
+        "grant_shows_half_an_entry",
+        "a grant carries values from the middle of an entry",
+        instead(Replica, "peek", lambda replica, query: replica.machine.query(encode_query(query))),
     ),
     _mutant(
         "commit_refused_unlogged",

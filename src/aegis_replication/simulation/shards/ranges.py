@@ -2,8 +2,10 @@
 
 from typing import Final
 
+import msgspec
+
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.reservations import Reserve
+from aegis_replication._core.transactions.reservations import Reserve, Standing
 from aegis_replication.simulation.checkers.ranges import RangeModel
 from aegis_replication.simulation.checkers.transactions import Items
 from aegis_replication.simulation.shards.scenario import ShardedRun
@@ -13,7 +15,7 @@ from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.coordination import AsOf
 from aegis_replication.state_machine.message import Footprint
 
-_IGNORED_NUMBER: Final = 2**60  # of requests whose replies nobody awaits
+_RESERVE_NUMBER: Final = 2**60  # the number of a Reserve is this, plus 256 times its shard, plus its account's index
 
 
 class RangeTeller(Teller):
@@ -75,15 +77,27 @@ class RangeTeller(Teller):
         """Reserve an account at whichever node leads its shard, and never release it."""
         self._cluster.faults["reservation_abandoned"] += 1
         key = self._random.choice(self.accounts)
-        body = ask.encode_query(Reserve(self.index, 0, 500, Footprint(written=(key,))))
+        shard, body = self._shard_of(key), ask.encode_query(Reserve(self.index, 0, 500, Footprint((key,), (key,))))
+        number = _RESERVE_NUMBER + 256 * shard + self.accounts.index(key)
         for node in self.nodes:
-            self.send(self.site, node, wire.encode_request(wire.RESERVE, self._shard_of(key), _IGNORED_NUMBER, body))
+            self.send(self.site, node, wire.encode_request(wire.RESERVE, shard, number, body))
+
+    def receive(self, packet: bytes) -> None:
+        """Handle a reply. A value that comes with a grant may be outdated, but must have been committed."""
+        number, status, body = wire.decode_reply(packet[4:])
+        shard, index = divmod(number - _RESERVE_NUMBER, 256)
+        if status == wire.OK and shard in self._cluster.watch.machines:
+            for item in msgspec.msgpack.decode(body, type=Standing).values:
+                self._cluster.faults["value_granted"] += 1
+                key = self.accounts[index]
+                self._model(shard).check_read([key], {key: (item.value, item.version)} if item else {}, 0)
+        super().receive(packet)
 
 
 class RangeRun(TransactionRun):
     """A TransactionRun with RangeTellers."""
 
-    counted = (*TransactionRun.counted, "snapshot_summed", "reservation_abandoned")
+    counted = (*TransactionRun.counted, "snapshot_summed", "reservation_abandoned", "value_granted")
     teller, model = RangeTeller, RangeModel
 
     def start(self) -> None:

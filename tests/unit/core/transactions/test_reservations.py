@@ -6,10 +6,13 @@ from functools import partial
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.transactions import reservations
 from aegis_replication._core.transactions.commands import Commit
 from aegis_replication.errors import Conflict, Unavailable
+from aegis_replication.state_machine.commands import GetMany
 from aegis_replication.state_machine.message import Footprint
 from tests.support import engine_clients
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -166,3 +169,98 @@ async def test_a_range_deletion_waits_for_a_reserved_key(cluster, db):
 
     assert await db.get("k")
     assert await deletion == 1
+
+
+# --- values that come with a grant ---
+
+
+async def retry_of(db, keys, *, change=None):
+    """Return the second attempt of a transaction that has read `keys`, after the first was set to `change`."""
+    tx = db.transaction()
+    await tx.get_many(keys)
+    await tx.put(keys[0], "mine")
+    await (db.delete(keys[0]) if change is None else db.put(keys[0], change))
+    with pytest.raises(Conflict) as caught:
+        await tx.commit()
+    return await tx.next_attempt(caught.value)
+
+
+async def values(tx, keys):
+    return [item and item.value for item in await tx.get_many(keys)]
+
+
+@story
+async def test_a_retry_sends_no_reads_for_the_keys_that_it_has_reserved(cluster, db):
+    await db.put(cluster.a, "1")
+    tx = await retry_of(db, [cluster.a, cluster.c], change="2")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(Group, "get_many")
+        assert await values(tx, [cluster.a, cluster.c]) == [b"2", None]
+        await tx.increment(cluster.a)
+        await tx.commit()
+
+    assert (await db.get(cluster.a)).value == b"3"
+
+
+@story
+async def test_a_retry_reads_again_if_a_deposed_leader_grants_an_older_value(cluster, db):
+    old = await db.put(cluster.a, "old")
+    await db.put(cluster.a, "1")
+
+    for stale in ((b"old", old), None):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Replica, "peek", lambda replica, query, stale=stale: [stale])
+            tx = await retry_of(db, [cluster.a], change="2")
+
+        assert await values(tx, [cluster.a]) == [b"2"]
+        await tx.rollback()
+
+
+@story
+async def test_a_single_granted_value_is_validated_and_the_next_attempt_reads_for_itself(cluster, db):
+    await db.put(cluster.a, "1")
+    seen = []
+
+    async def work(tx):
+        await db.increment(cluster.a)  # waits until the transaction's own reservation has lapsed
+        seen.append((await tx.get(cluster.a)).value)
+        if len(seen) == 1:
+            await tx.put(cluster.a, "lost")
+            await db.increment(cluster.a)
+
+    await db.transact(work)
+
+    assert seen == [b"2", b"3", b"5"]
+
+
+@story
+async def test_a_grant_carries_no_large_values(cluster, db):
+    await db.put(cluster.a, "1")
+    large = bytes(reservations.VALUE_BYTES_MAX + 1)
+
+    tx = await retry_of(db, [cluster.a], change=large)
+
+    assert tx._ticket.values == {}
+    assert await values(tx, [cluster.a]) == [large]
+
+
+@story
+async def test_a_grant_carries_no_values_from_the_middle_of_an_entry(cluster, db):
+    first = cluster.key_in(2)
+    batch = db.batch().put(first, "early")
+    for number in range(3000):
+        batch.put(cluster.key_in(2, b"%d/" % number), "")
+    leader, advance, peeked = cluster.replica(2), Replica._advance_machine, []
+
+    def advance_and_peek(replica, effects):
+        advance(replica, effects)
+        if replica is leader and replica.commands.unfinished_entry is not None:
+            peeked.append(replica.peek(GetMany((first,))))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Replica, "_advance_machine", advance_and_peek)
+        await batch.commit()
+
+    assert peeked
+    assert not any(peeked)
