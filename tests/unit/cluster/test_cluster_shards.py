@@ -10,6 +10,7 @@ from aegis_replication._server.local import LocalCluster
 from aegis_replication.cluster import Cluster, ClusterChange, ClusterState, ShardChange
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, InvalidCommand, UnknownMember
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine.base import STEP_KEYS
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -41,6 +42,24 @@ async def watching(cluster: Cluster) -> AsyncIterator[list[ClusterChange | Shard
     yield told
     await asyncio.sleep(cluster.config.heartbeat_interval + 0.1)
     task.cancel()
+
+
+@story
+async def test_a_node_frees_the_keys_of_a_moved_shard_in_steps(local: LocalCluster, cluster: Cluster) -> None:
+    shards, batch = await cluster.client.shard_map(), cluster.client.batch()
+    keys = [key for number in range(12_000) if shards.shard_for_key(key := b"%d" % number).id == 2]
+    for key in keys:
+        batch.put(key, b"")
+    await batch.commit()
+    await asyncio.sleep(0.2)
+    store = local.nodes["n1"].engine.replicas[2].state.store
+    assert len(store) == len(keys) > 2 * STEP_KEYS
+
+    await cluster.move(2, "n1", "n4")
+    await asyncio.sleep(1)
+
+    assert len(store) == 0, "only the steps empty a store to which the test still refers"
+    assert await cluster.client.count() == len(keys)
 
 
 @story

@@ -1,6 +1,6 @@
 """Effects: the actions that the engine requests from its host, one batch at a time."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -58,6 +58,7 @@ class DropSnapshots(msgspec.Struct, frozen=True, gc=False):
     """
 
     group: GroupId
+    cleanup: Iterable[None] = ()  # steps that free the group's memory, which the host may run between turns
 
 
 SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots

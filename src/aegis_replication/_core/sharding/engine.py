@@ -232,7 +232,7 @@ class ShardedEngine(ReplicationEngine):
             replica.close(effects)
         for table in (self._closed, self._dirty, self._transfer_retry_ms):
             table.pop(shard, None)
-        self.freeing.begin(shard, effects)
+        self.freeing.begin(shard, effects, replica.state.free_memory() if isinstance(replica, ShardReplica) else ())
 
     def _reconcile(self, replica: ShardReplica) -> None:
         """Let a shard's replica take its next step towards the placement, if it leads."""

@@ -140,12 +140,22 @@ class ShardState(Participant):
 
     def weigh(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
-        stores = [self.store, *[table.rows for table in self.instances.tables.values()]]
-        for store in stores:
+        for store in self._stores():
             start, length = b"", min(max(len(store) // _RUNS, 1), STEP_KEYS)
             while run := list(islice(store.items(start), length)):
                 yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
                 start = run[-1][0] + b"\0"
+
+    def free_memory(self) -> Iterator[None]:
+        """Remove the rows from memory in steps. Dropping a large shard at once would delay heartbeats."""
+        if not isinstance(self.store, PersistentStore):
+            for store in self._stores():
+                while store.delete_first(b"", None, STEP_KEYS):
+                    yield
+
+    def _stores(self) -> list[OrderedStore]:
+        """Return the store of the keys, and those of the instances."""
+        return [self.store, *[table.rows for table in self.instances.tables.values()]]
 
     def ignore_releases(self) -> None:
         """Keep what is split off until the next split. Only for replaying a log outside of a running group."""

@@ -236,6 +236,7 @@ class SnapshotWork:
         for task in cancelled:
             task.cancel()
         self._start(request.group, self._drop(request.group, cancelled))
+        self._start(request.group, _run_between_turns(request.cleanup))
 
     async def _drop(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
         """Delete a group's snapshots once the `cancelled` tasks have ended. Tries until the disk allows it."""
@@ -267,6 +268,12 @@ class SnapshotWork:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
         await in_executor(None, self._disk_threads.shutdown)
+
+
+async def _run_between_turns(steps: Iterable[None]) -> None:
+    """Run one step in each iteration of the event loop."""
+    for _ in steps:
+        await asyncio.sleep(0)
 
 
 def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:
