@@ -139,6 +139,23 @@ def test_a_parent_that_restarts_from_before_its_split_leaves_the_child_unchanged
     assert_holds(child, {key: (b"new", 1) for key in KEYS if key >= b"\x80"})
 
 
+@pytest.mark.parametrize("layers", [1, 2])
+def test_a_range_split_counts_the_rows_and_pieces_that_move(layers):
+    lab = Lab()
+    store = filled(lab.store())
+    if layers == 2:
+        finish(store.split_off(b"\xf0", 100, is_hashed=False))
+    store.delete(KEYS[-10])
+    store.put(KEYS[-11], (bytes(300), 2**40, 1, 2, 7, 9))
+    pieces = list(store.snapshot(100, b"\x80"))
+
+    moved = finish(store.split_off(b"\x80", 100, is_hashed=False))
+
+    assert len(moved.layers.tables) == layers
+    assert (moved.pieces, moved.keys) == (len(pieces), sum(map(len, pieces)))
+    assert moved.size_bytes == sum(len(row[0]) + len(row[1]) + 16 for piece in pieces for row in piece)
+
+
 def test_a_split_copies_nothing_and_its_table_is_deleted_when_both_halves_have_absorbed_it():
     lab = Lab()
     parent = filled(lab.store())

@@ -262,7 +262,7 @@ class DiskStore(PersistentStore):
                 if last is not None and row[0] <= last:
                     raise ProtocolError(f"not a key-value snapshot: key {row[0]!r:.80} occurs twice or out of order")
                 last = row[0]
-            keys, size_bytes = keys + len(rows), size_bytes + _size_of(rows)
+            keys, size_bytes = keys + len(rows), size_bytes + tables.size_of(rows)
             writes = _writes(table, Layers(), [(row[0], encode(row[1:])) for row in rows])
             yield from self._insist(self._space.write, table, writes)
             yield
@@ -332,8 +332,8 @@ class DiskStore(PersistentStore):
         moved = Reference(0, 0, scanned, 0, 0, piece_bytes, at)
         keys = size_bytes = pieces = 0
         self._is_splitting = True
-        for rows in tables.referenced_rows(self._engine, self._space.headers, moved):
-            keys, size_bytes, pieces = keys + len(rows), size_bytes + _size_of(rows), pieces + bool(rows)
+        for count, size in tables.piece_sizes(self._engine, self._space.headers, moved):
+            keys, size_bytes, pieces = keys + count, size_bytes + size, pieces + bool(count)
             yield STEP_KEYS
         kept = replace(layers, high=tables.lower_end(layers.high, at))
         self._install(0, kept, self._keys - keys, self.size_bytes - size_bytes)
@@ -384,8 +384,3 @@ def _writes(table: int, layers: Layers, rows: Collection[Encoded], replaced: Ite
     """Return the writes that put `rows` and their index entries in the place of the rows `replaced`."""
     entries = indexes.entry_writes(table, replaced, None) + indexes.entry_writes(table, rows, b"")
     return entries + tables.row_writes(table, rows, has_layers=bool(layers.tables))
-
-
-def _size_of(rows: list[Row]) -> int:
-    """Return the size of rows, as pieces count it."""
-    return sum([len(row[0]) + len(row[1]) for row in rows]) + ROW_OVERHEAD_BYTES * len(rows)

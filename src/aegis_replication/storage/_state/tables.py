@@ -133,12 +133,15 @@ def lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
 
 def _scan_table(engine: Engine, table: int, start: bytes, end: bytes | None, reverse: bool) -> Iterator[Encoded]:
     """Iterate over a range of one table as of this call, including ABSENT rows."""
-    prefix = row_prefix(table)
-    rows = engine.scan(
-        prefix + start, header_key(table) + _AFTER_ROWS if end is None else prefix + end, reverse=reverse
-    )
-    after_prefix = slice(len(prefix), None)
+    rows = engine.scan(*_row_range(table, start, end), reverse=reverse)
+    after_prefix = slice(len(row_prefix(table)), None)
     return ((key[after_prefix], item) for key, item in rows)
+
+
+def _row_range(table: int, start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
+    """Return the range of the engine's keys that holds a range of a table's rows."""
+    prefix = row_prefix(table)
+    return prefix + start, header_key(table) + _AFTER_ROWS if end is None else prefix + end
 
 
 def _first_of_each(rows: Iterable[Encoded]) -> Iterator[Encoded]:
@@ -153,6 +156,11 @@ def _first_of_each(rows: Iterable[Encoded]) -> Iterator[Encoded]:
 def row_bytes(key: bytes, item: Stored) -> int:
     """Return the size of a row, as pieces count it."""
     return len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
+
+
+def size_of(rows: list[Row]) -> int:
+    """Return the size of rows, as pieces count it."""
+    return sum([len(row[0]) + len(row[1]) for row in rows]) + ROW_OVERHEAD_BYTES * len(rows)
 
 
 def in_pieces(rows: Iterable[Encoded], piece_bytes: int) -> Iterator[list[Row]]:
@@ -179,3 +187,25 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     if reference.at and reference.layers.is_hashed:
         return ([row for row in piece if token_of("hash", row[0]) >= reference.at] for piece in pieces)
     return pieces
+
+
+def piece_sizes(engine: Engine, headers: Mapping[int, Header], reference: Reference) -> Iterator[tuple[int, int]]:
+    """Yield the number of rows and the size of each piece of `referenced_rows`.
+
+    Writes wait for this during a split. So the usual case, a key range of a single layer, builds no rows.
+    """
+    layers = reference.layers
+    if layers.is_hashed or reference.table or len(layers.tables) != 1:
+        yield from ((len(rows), size_of(rows)) for rows in referenced_rows(engine, headers, reference))
+        return
+    count = size = 0
+    overhead, piece_bytes = ROW_OVERHEAD_BYTES - len(row_prefix(0)), reference.piece_bytes
+    for key, encoded in engine.scan(*_row_range(layers.tables[0], layers.low, layers.high)):
+        if encoded:
+            count += 1
+            size += len(key) + len(decode_item(encoded)[0]) + overhead
+            if size >= piece_bytes:
+                yield count, size
+                count = size = 0
+    if count:
+        yield count, size
