@@ -30,7 +30,7 @@ class FrozenMap:
         # The former items of keys that were written since, and that no piece holds yet; () for keys that were absent.
         self._before: LargeDict[Stored | tuple[()]] = LargeDict()
         # Those among these keys that were deleted since, and perhaps set again.
-        self._gone = SortedKeys()
+        self._gone: Any = SortedKeys()
         # The last key that a piece holds. Invariant: `_before` has no key up to it.
         self._last = after
 
