@@ -1,4 +1,13 @@
-"""Measure memory, restart time, write rate and elections against the number of keys, on three local nodes."""
+"""Measure memory, restart time, write rate and elections against the number of keys: both stores, and etcd.
+
+Three local nodes are loaded in batches with random 16-byte keys and 256-byte values. At each size, one Python program
+makes single puts of new keys, then all nodes are killed and restarted. Prints Markdown tables of the medians.
+
+With `--sorted-load`, each step of the load writes its random keys in ascending order, as a bulk import would. That
+needs less compaction, and so less time. The single puts are always in random order.
+
+    python benchmarks/data_size.py --plots DIRECTORY --json results.json
+"""
 
 import argparse
 import asyncio
@@ -7,118 +16,268 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, closing
+from importlib.util import find_spec
+from math import ceil
 from pathlib import Path
 from random import Random
+from statistics import median
 from typing import Any
 
 from growth_plot import draw
+from peers import Etcd
+from usage import peak_resident_bytes
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.storage.base import StoreKind
 
-KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 200
-LOADERS, WRITERS = 4, 256
-PATIENCE_SECONDS = 600.0
-PLOTS = {
+KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 500
+LOADERS, WRITERS, ROUNDS = 4, 256, 3
+TIMEOUT_SECONDS = 600.0
+PROGRESS_SECONDS = 10.0
+METRICS = {
     "peak_memory_mib": ("Peak memory of a node", "MiB"),
     "restart_ms": ("From kill -9 of all nodes to the first read", "ms"),
-    "puts_per_second": ("Single puts of new keys from one program", "puts a second"),
-    "loaded_per_second": (f"Loading in batches of {BATCH_KEYS}", "keys a second"),
+    "puts_per_second": ("Single puts from one program", "puts/s"),
+    "loaded_per_second": (f"Loading in batches of {BATCH_KEYS}", "keys/s"),
 }
 
-
-async def rate(
-    cluster: LocalProcesses, tasks: int, calls: int, call: Callable[[], Awaitable[Any]]
-) -> tuple[float, int]:
-    """Make `calls` calls from `tasks` tasks. Return the calls a second, and the most memory that a node had."""
-    left, began, peak = iter(range(calls)), time.monotonic(), 0
-
-    async def work() -> float:
-        for _ in left:
-            await call()
-        return time.monotonic()
-
-    working = asyncio.gather(*(work() for _ in range(tasks)))
-    while not working.done():
-        await asyncio.wait([working], timeout=0.5)
-        peak = max(peak, *(node.resident_bytes() for node in cluster.nodes.values()))
-    return calls / (max(working.result()) - began), peak
+Row = dict[str, int]
 
 
-async def grow(cluster: LocalProcesses, keys: int, puts: int, random: Random) -> dict[str, Any]:
-    """Fill the cluster up to about `keys` keys, the last `puts` of them one by one."""
-    async with aegis.connect(cluster.url, timeout=PATIENCE_SECONDS) as db:
+class AegisCluster:
+    """Three nodes with one of the stores."""
 
-        def put(target: Any = db) -> Any:
-            return target.put(random.randbytes(KEY_BYTES), random.randbytes(VALUE_BYTES))
+    def __init__(self, directory: Path, store: StoreKind) -> None:
+        self._nodes = LocalProcesses(directory, store=store)
+        self.close = self._nodes.kill_all
 
-        async def put_batch() -> None:
-            batch = db.batch()
-            for _ in range(BATCH_KEYS):
-                put(batch)
-            await batch.commit()
+    def start(self) -> None:
+        """Start the nodes, and wait for a leader."""
+        self._nodes.start()
+        self._nodes.wait_leader(timeout=TIMEOUT_SECONDS)
 
-        batches = max((keys - puts - await db.count()) // BATCH_KEYS, 1)
-        batch_rate, batch_peak = await rate(cluster, LOADERS, batches, put_batch)
-        put_rate, put_peak = await rate(cluster, WRITERS, puts, put)
-        return {
-            "keys": await db.count(),
-            "loaded_per_second": round(batch_rate * BATCH_KEYS),
-            "puts_per_second": round(put_rate),
-            "peak_memory_mib": max(batch_peak, put_peak) >> 20,
+    def settle(self) -> None:
+        """Wait until all nodes have applied their logs."""
+        self._nodes.wait_caught_up(timeout=TIMEOUT_SECONDS)
+
+    def term(self) -> int:
+        """Return the Raft term."""
+        return sum(self._nodes.terms().values())
+
+    def pids(self) -> list[int]:
+        """Return the process ids of the nodes."""
+        return [node.pid for node in self._nodes.nodes.values()]
+
+    def connect(self) -> AbstractAsyncContextManager[Any]:
+        """Return a client."""
+        return aegis.connect(self._nodes.url, timeout=TIMEOUT_SECONDS)
+
+    @staticmethod
+    async def put_all(db: Any, items: list[tuple[bytes, bytes]]) -> None:
+        """Write `items` as one batch."""
+        batch = db.batch()
+        for key, value in items:
+            batch.put(key, value)
+        await batch.commit()
+
+
+class EtcdCluster:
+    """Three etcd nodes, with the methods of AegisCluster."""
+
+    def __init__(self, directory: Path) -> None:
+        self._nodes = Etcd(directory)
+        self.start, self.close = self._nodes.start, self._nodes.kill
+
+    def settle(self) -> None:
+        self._nodes.host_and_port()
+
+    def term(self) -> int:
+        return self._nodes.raft_position()[0]
+
+    def pids(self) -> list[int]:
+        return self._nodes.pids
+
+    def connect(self) -> AbstractAsyncContextManager[Any]:
+        import aetcd
+
+        return aetcd.Client(*self._nodes.host_and_port(), options={"grpc.enable_http_proxy": 0})
+
+    @staticmethod
+    async def put_all(db: Any, items: list[tuple[bytes, bytes]]) -> None:
+        await db.transaction([], [db.transactions.put(key, value) for key, value in items], [])
+
+
+class Growth:
+    """The growth of one cluster through several sizes."""
+
+    def __init__(self, name: str, cluster: AegisCluster | EtcdCluster, options: argparse.Namespace) -> None:
+        self.name, self.cluster, self._options = name, cluster, options
+        self.keys = 0  # acknowledged so far
+        self._random = Random(0)
+        self._last_item = (b"", b"")
+
+    def measure_at(self, keys: int, deadline: float, rounds: int) -> Row:
+        """Load up to `keys` keys or until `deadline`, and return the results at the size reached."""
+        cluster, term = self.cluster, self.cluster.term()
+        row = {"loaded_per_second": round(asyncio.run(self._load(keys, deadline))), "keys": self.keys}
+        elections, peak_bytes, put_rates, restarts = 0, 0, [], []
+        for _ in range(rounds):
+            cluster.settle()
+            put_rates.append(asyncio.run(self._put(self._options.seconds)))
+            elections += cluster.term() - term
+            peak_bytes = max(peak_bytes, *map(peak_resident_bytes, cluster.pids()))
+            restarts.append(self._restart())
+            cluster.settle()
+            term = cluster.term()
+        return row | {
+            "peak_memory_mib": peak_bytes >> 20,
+            "restart_ms": round(1000 * median(restarts)),
+            "puts_per_second": round(median(put_rates)),
+            "elections": elections,
         }
 
+    def _new_item(self, part: int = 0, parts: int = 1) -> tuple[bytes, bytes]:
+        """Return a random key from one of `parts` equal ranges of all keys, and a random value."""
+        number = (part << 8 * KEY_BYTES | self._random.getrandbits(8 * KEY_BYTES)) // parts
+        return number.to_bytes(KEY_BYTES), self._random.randbytes(VALUE_BYTES)
 
-async def restart_ms(cluster: LocalProcesses, keys: int) -> int:
-    """Kill and start all nodes, and return the time until a linearizable read finds all `keys`."""
-    cluster.kill_all()
-    began = time.monotonic()
-    cluster.start()
-    cluster.wait_leader(timeout=PATIENCE_SECONDS)
-    async with aegis.connect(cluster.url, timeout=PATIENCE_SECONDS) as db:
-        if (found := await db.count()) != keys:
-            sys.exit(f"{found:,} of {keys:,} keys are left after the restart")
-        return round(1000 * (time.monotonic() - began))
+    async def _load(self, keys: int, deadline: float) -> float:
+        """Write batches until there are `keys` keys or `deadline` has passed. Return the keys per second."""
+
+        async def put_batch(db: Any) -> None:
+            part = parts.pop()
+            if self._options.sorted_load:
+                items = sorted(self._new_item(part, count) for _ in range(BATCH_KEYS))
+            else:
+                items = [self._new_item() for _ in range(BATCH_KEYS)]
+            await self.cluster.put_all(db, items)
+            self.keys += BATCH_KEYS
+
+        count = max(ceil((keys - self.keys) / BATCH_KEYS), 1)
+        parts = list(reversed(range(count)))
+        return await self._rate(put_batch, LOADERS, lambda: not parts or time.monotonic() > deadline)
+
+    async def _put(self, seconds: float) -> float:
+        """Write single keys for `seconds`, and return the keys per second."""
+
+        async def put(db: Any) -> None:
+            await db.put(*(item := self._new_item()))
+            self.keys += 1
+            self._last_item = item
+
+        end = time.monotonic() + seconds
+        return await self._rate(put, WRITERS, lambda: time.monotonic() > end)
+
+    async def _rate(self, write: Callable[[Any], Awaitable[None]], tasks: int, is_done: Callable[[], bool]) -> float:
+        """Call `write` from `tasks` tasks until `is_done`, and return the keys per second."""
+
+        async def work() -> None:
+            while not is_done():
+                await write(db)
+
+        async with self.cluster.connect() as db:
+            await db.get(b"connect")
+            keys_before, began = self.keys, time.monotonic()
+            working = asyncio.gather(*(work() for _ in range(tasks)))
+            while (await asyncio.wait([working], timeout=PROGRESS_SECONDS))[1]:
+                print(f"{self.name}: {self.keys:,} keys", file=sys.stderr)
+            working.result()
+            return (self.keys - keys_before) / (time.monotonic() - began)
+
+    def _restart(self) -> float:
+        """Kill and start all nodes, and return the seconds until a linearizable read returns the last write."""
+
+        async def read() -> None:
+            key, value = self._last_item
+            async with self.cluster.connect() as db:
+                if (item := await db.get(key)) is None or item.value != value:
+                    sys.exit(f"{self.name} has lost its last acknowledged write")
+                if isinstance(self.cluster, AegisCluster) and (count := await db.count()) != self.keys:
+                    sys.exit(f"{self.name} has {count:,} of {self.keys:,} keys after the restart")
+
+        self.cluster.close()
+        began = time.monotonic()
+        self.cluster.start()
+        asyncio.run(read())
+        return time.monotonic() - began
 
 
-def measure(store: StoreKind, sizes: list[int], puts: int, data: Path | None) -> Iterator[dict[str, Any]]:
-    """Grow one cluster through `sizes`, and yield the results at each."""
-    random = Random(0)
-    with tempfile.TemporaryDirectory(dir=data) as directory, LocalProcesses(Path(directory), store=store) as cluster:
-        cluster.start()
-        for keys in sorted(sizes):
-            print(f"{store}: growing to {keys:,} keys", file=sys.stderr)
-            cluster.wait_leader()
-            cluster.wait_caught_up(timeout=PATIENCE_SECONDS)
-            terms = sum(cluster.terms().values())
-            row = {"store": store, **asyncio.run(grow(cluster, keys, puts, random))}
-            row["elections"] = sum(cluster.terms().values()) - terms
-            row["restart_ms"] = asyncio.run(restart_ms(cluster, row["keys"]))
-            print(json.dumps(row), flush=True)
-            yield row
+def measure(name: str, sizes: list[int], deadline: float, options: argparse.Namespace) -> Iterator[Row]:
+    """Grow a new cluster through `sizes`, and yield the results at each. The size reached at `deadline` is the last."""
+    with tempfile.TemporaryDirectory(prefix="data-size-", dir=options.data) as directory:
+        cluster = EtcdCluster(Path(directory)) if name == "etcd" else AegisCluster(Path(directory), name)
+        with closing(cluster):
+            cluster.start()
+            cluster.settle()
+            growth = Growth(name, cluster, options)
+            for keys in sorted(sizes):
+                if time.monotonic() > deadline:
+                    return
+                # Only the disk store restarts quickly enough for several rounds at each size.
+                rounds = ROUNDS if name == "disk" or keys == min(sizes) else 1
+                row = growth.measure_at(keys, deadline, rounds)
+                print(f"{name}: {json.dumps(row)}", file=sys.stderr)
+                yield row
+
+
+def markdown(results: dict[str, list[Row]]) -> Iterator[str]:
+    """Yield the lines of a table of all results, and of a list of the disk store's ratios."""
+    yield "| Store | Keys | Peak memory, MiB | Restart, ms | Puts/s | Loaded keys/s | Elections |"
+    yield "| --- |" + " ---: |" * 6
+    for name, rows in results.items():
+        for row in rows:
+            yield f"| {name} | " + " | ".join(f"{row[column]:,}" for column in ("keys", *METRICS, "elections")) + " |"
+    if "disk" in results:
+        first, last = results["disk"][0], results["disk"][-1]
+        yield ""
+        for name in ("memory", "etcd"):
+            if name in results:
+                ratio = first["puts_per_second"] / results[name][0]["puts_per_second"]
+                yield f"- Puts/s, disk at {first['keys']:,} keys to {name} at {results[name][0]['keys']:,}: {ratio:.2f}"
+        for metric, (title, _) in METRICS.items():
+            ratio = last[metric] / max(first[metric], 1)
+            yield f"- {title}, disk at {last['keys']:,} keys to {first['keys']:,}: {ratio:.2f}"
+
+
+def write_plots(results: dict[str, list[Row]], directory: Path) -> None:
+    """Draw each metric against the number of keys."""
+    directory.mkdir(parents=True, exist_ok=True)
+    for metric, (title, unit) in METRICS.items():
+        series = {
+            name if name == "etcd" else f"{name} store": [(row["keys"], max(row[metric], 1)) for row in rows]
+            for name, rows in results.items()
+        }
+        (directory / f"store-{metric.replace('_', '-')}.svg").write_text(draw(title, "keys", unit, series))
 
 
 def main() -> None:
-    """Print one JSON line for each store and size, and draw the plots."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--disk", type=int, nargs="*", default=[300_000, 10**6, 3 * 10**6, 10**7], metavar="KEYS")
-    parser.add_argument("--memory", type=int, nargs="*", default=[300_000, 10**6], metavar="KEYS")
-    parser.add_argument("--puts", type=int, default=100_000, help="single puts that are timed at each size")
+    """Measure, and write the tables, the plots and the JSON file."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    sizes: dict[str, Any] = {"type": int, "nargs": "*", "metavar": "KEYS", "help": "none to skip; default: %(default)s"}
+    parser.add_argument("--etcd", default=[300_000], **sizes)
+    parser.add_argument("--memory", default=[300_000, 10**6, 3 * 10**6], **sizes)
+    parser.add_argument("--disk", default=[300_000, 10**6, 3 * 10**6, 10**7], **sizes)
+    parser.add_argument("--sorted-load", action="store_true", help="load the keys in ascending order")
+    parser.add_argument("--seconds", type=float, default=2, help="duration of each round of single puts (2)")
+    parser.add_argument("--minutes", type=float, default=60, help="stop loading after this time in all (60)")
     parser.add_argument("--data", type=Path, help="where the nodes' directories are created")
     parser.add_argument("--plots", type=Path, help="the directory for the SVG files")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the results")
     options = parser.parse_args()
-    asked: dict[StoreKind, list[int]] = {"memory": options.memory, "disk": options.disk}
-    results = {
-        store: list(measure(store, sizes, options.puts, options.data)) for store, sizes in asked.items() if sizes
-    }
+    if options.etcd and not (Etcd.is_installed() and find_spec("aetcd")):
+        print("skipping etcd: it needs etcd on PATH and the package aetcd", file=sys.stderr)
+        options.etcd = []
+    deadline, results = time.monotonic() + 60 * options.minutes, {}
+    for name in ("etcd", "memory", "disk"):
+        if (asked := getattr(options, name)) and (rows := list(measure(name, asked, deadline, options))):
+            results[name] = rows
+    print(*markdown(results), sep="\n")
+    if options.json:
+        options.json.write_text(json.dumps(results, indent=1) + "\n")
     if options.plots and results:
-        options.plots.mkdir(parents=True, exist_ok=True)
-        for name, (title, unit) in PLOTS.items():
-            series = {
-                f"{store} store": [(row["keys"], max(row[name], 1)) for row in rows] for store, rows in results.items()
-            }
-            (options.plots / f"store-{name.replace('_', '-')}.svg").write_text(draw(title, "keys", unit, series))
+        write_plots(results, options.plots)
 
 
 if __name__ == "__main__":

@@ -30,12 +30,12 @@ def draw(title: str, x_label: str, y_label: str, series: Series) -> str:
         text((LEFT + WIDTH - RIGHT) / 2, HEIGHT - 16, x_label, anchor="middle"),
         text(LEFT, TOP - 8, y_label),
     ]
-    for power in range(ceil(x_range[0]), floor(x_range[1]) + 1):
-        parts.append(_line(across(10**power), TOP, across(10**power), HEIGHT - BOTTOM))
-        parts.append(text(across(10**power), HEIGHT - BOTTOM + 18, f"{10**power:,}", anchor="middle"))
-    for power in range(y_range[0], y_range[1] + 1):
-        parts.append(_line(LEFT, up(10.0**power), WIDTH - RIGHT, up(10.0**power)))
-        parts.append(text(LEFT - 8, up(10.0**power) + 4, f"{10.0**power:,.0f}", anchor="end"))
+    for x in _ticks(*x_range):
+        parts.append(_line(across(x), TOP, across(x), HEIGHT - BOTTOM))
+        parts.append(text(across(x), HEIGHT - BOTTOM + 18, f"{x:,.0f}", anchor="middle"))
+    for y in _ticks(*y_range):
+        parts.append(_line(LEFT, up(y), WIDTH - RIGHT, up(y)))
+        parts.append(text(LEFT - 8, up(y) + 4, f"{y:,.0f}", anchor="end"))
     labels_at: list[float] = []
     by_end = sorted(enumerate(series.items()), key=lambda item: -item[1][1][-1][1])
     for index, (name, points) in by_end:
@@ -48,6 +48,13 @@ def draw(title: str, x_label: str, y_label: str, series: Series) -> str:
         labels_at.append(at)
         parts.append(text(WIDTH - RIGHT + 10, at, name, color=color))
     return "\n".join([*parts, "</svg>", ""])
+
+
+def _ticks(low: float, high: float) -> list[float]:
+    """Return the round values between 10**low and 10**high. A range of at most two decades gets finer steps."""
+    factors = (1, 2, 5) if high - low <= 2 else (1,)
+    values = [factor * 10.0**power for power in range(floor(low), ceil(high) + 1) for factor in factors]
+    return [value for value in values if low <= log10(value) <= high]
 
 
 def text(

@@ -1,6 +1,6 @@
 """Measure writes and elections of three nodes whose flushes are slow and have spikes, as on cloud disks.
 
-python benchmarks/slow_disk.py [--seconds 10] [--spike-ms 400]
+python benchmarks/slow_disk.py [--seconds 10] [--spike-ms 400] [--store disk]
 """
 
 import argparse
@@ -60,7 +60,7 @@ def measure(directory: Path, flush_ms: float, options: argparse.Namespace) -> st
     """Run the load on a new cluster, and return its row of the table."""
     fault_file = directory / "faults.json"
     environment, launcher = {faulty_node.ENVIRONMENT: str(fault_file)}, (sys.executable, "-m", faulty_node.__name__)
-    with LocalProcesses(directory, environment=environment, launcher=launcher) as cluster:
+    with LocalProcesses(directory, environment=environment, launcher=launcher, store=options.store) as cluster:
         cluster.start()
         cluster.wait_leader()
         term = highest_term(cluster)
@@ -76,6 +76,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=10, help="duration of each run (10)")
     parser.add_argument("--spike-ms", type=float, default=400, help="delay of one flush every two seconds (400)")
+    parser.add_argument("--store", choices=("memory", "disk"), default="memory", help="only the log is delayed")
     options = parser.parse_args()
     print("| flush, ms | writes/s | p50, ms | p99, ms | maximum, ms | elections |\n" + "| ---: " * 6 + "|")
     for flush_ms in (1, 5, 20):
