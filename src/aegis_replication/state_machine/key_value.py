@@ -31,6 +31,7 @@ from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._reading import READERS, check_range
 from aegis_replication.state_machine._tracking.commands import TrackingCommands
+from aegis_replication.state_machine._tracking.history import ROW_OVERHEAD_BYTES
 from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of, next_item
 from aegis_replication.state_machine._tracking.queries import TrackingQueries
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked, restore_items, restore_tracked
@@ -288,15 +289,22 @@ class KeyValueMachine:
 
     def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
         """Apply and record a single Put. This is a faster equivalent of `_single` for the most common write."""
-        key, history = command.key, tracked.history
+        key, value, history = command.key, command.value, tracked.history
         self._revision = version = self._revision + 1
-        before = self.store.get(key)
-        item = next_item(before, command.value, version)
+        before: Any = self.store.get(key)
+        item: Stored
+        if before is None:
+            item = value, version
+        elif len(before) == 2:
+            item = value, version, before[1], 2, 0, 0
+        else:
+            item = value, version, before[2], before[3] + 1, 0, 0
+            if before[4] or before[5]:
+                tracked.reindex(key, before, item)
         self.store.put(key, item)
-        if before is not None and before[4:] > (0, 0):
-            tracked.reindex(key, before, item)
-        history.append((version, 0, key, before, item, PUT))
-        return _returning(version, history.trim()) if history.trim_step() else version
+        size = ROW_OVERHEAD_BYTES + len(key) + len(value) + (len(before[0]) if before else 0)
+        is_unfinished = history.append_revision((version, 0, key, before, item, PUT), size)
+        return _returning(version, history.trim()) if is_unfinished else version
 
     def _store(self, command: Store) -> int | Failure:
         """Set a key with a lease or a ttl, and return its new version."""

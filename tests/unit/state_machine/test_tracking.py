@@ -252,3 +252,19 @@ def test_a_snapshot_ignores_later_writes_and_a_truncated_one_changes_nothing():
 def test_an_invalid_command_is_refused_before_it_is_logged(command):
     with pytest.raises(InvalidArgument):
         shard_machine().check(encode((b"", 0, 0, command)))
+
+
+@pytest.mark.parametrize("limit", [co.LimitHistory(rows_max=1), co.LimitHistory(rows_max=5), co.LimitHistory(0, 500)])
+def test_the_fast_path_of_a_put_leaves_the_same_state_as_a_batch(limit):
+    fast, slow, random = Group(), Group(), Random(1)
+    fast.do(limit)
+    slow.do(limit)
+
+    for _ in range(100):
+        put = kv.Put(random.choice((b"a", b"b", b"c")), bytes(random.choice((0, 10, 300))))
+        other = random.choice((kv.batch([put, kv.Store(b"a", b"", ttl_ms=9)]), kv.Delete(b"b"), kv.Delete(b"z")))
+        fast.do(put, other)
+        slow.do(kv.batch([put]), other)
+
+        assert fast.ask(co.TrackingStats()) == slow.ask(co.TrackingStats())
+        assert [*fast.machine.inner.freeze()] == [*slow.machine.inner.freeze()]

@@ -7,20 +7,21 @@ from typing import Final
 from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 
-_ROW_OVERHEAD_BYTES: Final = 64
+ROW_OVERHEAD_BYTES: Final = 64
 """The size of a row besides its key and values. Replicated state depends on it: never change it."""
 
 
 class History:
     """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
 
-    __slots__ = ("appended_bytes", "bytes_max", "count", "floor", "id", "rows", "rows_max", "size_bytes")
+    __slots__ = ("_last_shared", "appended_bytes", "bytes_max", "count", "floor", "id", "rows", "rows_max", "size_bytes")
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
         self.rows_max, self.bytes_max = rows_max, bytes_max
         self.count = self.size_bytes = 0
         self.appended_bytes = 0  # a running total that is not replicated
+        self._last_shared = 0  # each later revision has only one row
 
     def append(self, row: HistoryRow) -> None:
         """Add a row. The caller trims when the revision is complete."""
@@ -29,6 +30,22 @@ class History:
         self.count += 1
         self.size_bytes += size
         self.appended_bytes += size
+        if row[1]:
+            self._last_shared = row[0]
+
+    def append_revision(self, row: HistoryRow, size: int) -> bool:
+        """Add a revision of one row of `size` bytes. This is a faster equivalent of `append` and `trim_step`."""
+        self.rows.append(row)
+        self.appended_bytes += size
+        size_bytes = self.size_bytes + size
+        if self.count < self.rows_max and size_bytes <= self.bytes_max:
+            self.count, self.size_bytes = self.count + 1, size_bytes
+            return False
+        oldest = self.rows.pop_oldest(inf)
+        assert oldest is not None, "the history is empty after an append"
+        self.floor = oldest[0]
+        self.size_bytes = size_bytes = size_bytes - row_bytes(oldest)
+        return (size_bytes > self.bytes_max or oldest[0] <= self._last_shared) and self.trim_step()
 
     def trim_step(self) -> bool:
         """Remove up to STEP_KEYS rows that exceed a limit or aren't above the floor. Return whether more may remain."""
@@ -67,4 +84,4 @@ class History:
 def row_bytes(row: HistoryRow) -> int:
     """Return the size that a row counts for in the history, in replies and in snapshot pieces."""
     _, _, key, before, after, _ = row
-    return _ROW_OVERHEAD_BYTES + len(key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)
+    return ROW_OVERHEAD_BYTES + len(key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)
