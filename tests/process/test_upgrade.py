@@ -1,10 +1,14 @@
 """Are nodes upgraded one by one under load, and nothing is lost? The program before is this one, held to its format."""
 
 import asyncio
+import subprocess
 import time
+from functools import partial
+from pathlib import Path
 
 import pytest
 
+import aegis_replication as aegis
 from aegis_replication._tools.demo.copies import compare_copies
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status
 from aegis_replication.errors import Unavailable
@@ -17,6 +21,7 @@ HUNG_SECONDS = 60.0
 SEED = 20261124
 HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
+RELEASE = "6b86c63"  # the last one without watches and leases
 
 
 async def until(what: str, is_true) -> None:
@@ -48,10 +53,10 @@ def has_applied(node: NodeProcess, index: int) -> bool:
         return False
 
 
-def upgrade(cluster: LocalProcesses, name: str) -> None:
+def upgrade(cluster: LocalProcesses, name: str, setting: str = HELD_BACK) -> None:
     node = cluster.nodes[name]
     node.terminate()
-    del node.environment[HELD_BACK]
+    del node.environment[setting]
     reached = group_of(cluster.nodes[cluster.wait_leader()])["committed_index"]
     node.start()
     deadline = time.monotonic() + HUNG_SECONDS
@@ -107,3 +112,36 @@ async def test_three_nodes_are_upgraded_one_by_one_under_load_and_there_is_no_wa
     await asyncio.to_thread(cluster.wait_caught_up)
     assert set((await asyncio.to_thread(cluster.stop)).values()) == {0}
     assert compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
+
+
+@pytest.fixture
+def released_source(tmp_path) -> Path:
+    archive = tmp_path / "release.tar"
+    command = ["git", "-C", Path(__file__).parents[2], "archive", "-o", archive, RELEASE, "src"]
+    if subprocess.run(command, check=False, capture_output=True).returncode:
+        pytest.skip(f"this copy of the repository lacks the commit {RELEASE}")
+    subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
+    return tmp_path / "src"
+
+
+@pytest.mark.long
+@pytest.mark.tcp_only
+async def test_a_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(released_source, tmp_path, loaded):
+    with LocalProcesses(tmp_path / "cluster", environment={"PYTHONPATH": str(released_source)}) as cluster:
+        await asyncio.to_thread(start_all, cluster)
+
+        async with loaded(cluster, SEED) as load, aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            for name in sorted(cluster.nodes):
+                await load.wait_more(100)
+                for use in (partial(db.put, "token", "", ttl=60), db.watch("a").__aenter__, db.lock("a").__aenter__):
+                    with pytest.raises(aegis.InvalidArgument, match=r"upgrade|with the caller.s version"):
+                        await use()
+                await asyncio.to_thread(upgrade, cluster, name, "PYTHONPATH")
+            await until("all write the new format", lambda: formats(cluster) == {FORMAT_HIGHEST})
+            async with db.watch("fenced") as changes, db.lock("a", ttl=HUNG_SECONDS) as held:
+                await db.batch().fence(held).put("fenced", "1", ttl=0.01).commit()
+                kinds = [(await anext(changes)).kind for _ in range(2)]
+            load.end()
+            lost = await load.find_lost()
+
+    assert (lost, kinds) == ([], ["put", "expire"])

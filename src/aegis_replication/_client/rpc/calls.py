@@ -251,6 +251,15 @@ def final_error(status: int, body: bytes) -> AegisError | None:
         return ProtocolError(f"malformed reply of status {status}: {error}")
 
 
+def explain_old_node(error: AegisError, hello: wire.Hello) -> AegisError:
+    """Return `error`, or a clearer one if a node without watches and leases has failed to decode a request."""
+    if hello.features & wire.TRACKS_CHANGES or "key-value machine: Invalid value" not in str(error):
+        return error
+    return InvalidCommand(
+        f"{hello.node} runs a version without ttls, watches, locks and other newer requests: upgrade all nodes"
+    )
+
+
 def backpressure_error(status: int, body: bytes) -> AegisError | None:
     """Return the error for an OVERLOADED or DISK_FULL reply; None for any other status.
 

@@ -22,6 +22,7 @@ from aegis_replication._client.rpc.calls import (
     Declined,
     Refusal,
     Sender,
+    explain_old_node,
     final_error,
     refused,
     unanswered,
@@ -239,6 +240,8 @@ class Exchange:
     def _on_refusal(self, call: Call, link: Link, status: int, body: bytes) -> None:
         """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
         error = final_error(status, body)
+        if error is not None and status == wire.INVALID:
+            error = explain_old_node(error, link.connection.hello)
         call.link = None
         if error is not None:
             self.fail(call, refused(call, error) if status in UNLOGGED else error)

@@ -14,7 +14,17 @@ ROW_OVERHEAD_BYTES: Final = 64
 class History:
     """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
 
-    __slots__ = ("_last_shared", "appended_bytes", "bytes_max", "count", "floor", "id", "rows", "rows_max", "size_bytes")
+    __slots__ = (
+        "_last_shared",
+        "appended_bytes",
+        "bytes_max",
+        "count",
+        "floor",
+        "id",
+        "rows",
+        "rows_max",
+        "size_bytes",
+    )
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
