@@ -43,7 +43,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-grpc test-browser test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install demo test test-long test-postgres test-manual test-grpc test-browser test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -93,6 +93,9 @@ test-long: install ## the tests that take too long for `make test`
 
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
 	$(BIN)/pytest tests/postgres -n 2
+
+test-manual: install $(DOCS_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl
+	$(BIN)/pytest tests/manual
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \

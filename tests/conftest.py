@@ -35,7 +35,7 @@ gc.set_threshold(50_000, 10, 10)
 FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/simulation/stories/")
 
 # These tests need other programs, and run only when their path is named.
-collect_ignore = ["browser", "deploy", "interop"]
+collect_ignore = ["browser", "deploy", "interop", "manual"]
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 

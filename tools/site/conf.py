@@ -17,7 +17,6 @@ smartquotes = False  # `--flag` must not become a dash
 highlight_language = "text"
 
 autodoc_member_order = "bysource"
-autodoc_preserve_defaults = True
 add_module_names = False
 maximum_signature_line_length = 90
 python_use_unqualified_type_names = True

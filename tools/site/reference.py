@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from importlib import import_module
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -110,12 +110,10 @@ def module_page(name: str) -> str:
 
 def _class_directive(name: str, cls: type) -> str:
     """Return the directive for a class. It includes the members that the class inherits from private bases."""
+    lines = [f".. {'autoexception' if issubclass(cls, BaseException) else 'autoclass'}:: {name}", ":members:"]
     omitted = [base.__name__ for base in cls.__mro__[1:] if base in _homes() or not base.__module__.startswith(PACKAGE)]
-    lines = [
-        f".. {'autoexception' if issubclass(cls, BaseException) else 'autoclass'}:: {name}",
-        ":members:",
-        f":inherited-members: {', '.join(omitted)}",
-    ]
+    if len(omitted) < len(cls.__mro__[1:]) and Protocol not in cls.__mro__:  # autodoc fails on protocols as bases
+        lines.append(f":inherited-members: {', '.join(omitted)}")
     if bases := [f":class:`~{_homes()[base]}`" for base in cls.__mro__[1:] if base in _homes()]:
         lines += ["", f"Subclass of {', '.join(bases)}."]
     return "\n   ".join(lines)
