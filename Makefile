@@ -43,7 +43,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-manual test-grpc test-browser test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -103,6 +103,13 @@ test-grpc: install ## the tests with real processes, with nodes and clients that
 
 test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
 	$(BIN)/pytest tests/browser
+
+test-deploy: install $(ACCEPTANCE_INSTALLED) ## the commands of deploy/ as local processes, through restarts and a scale-up
+	$(BIN)/pytest tests/deploy -n 2
+
+check-deploy: install ## each file of deploy/ with its own tool; installs the tools into build/
+	bash tests/interop/install.sh $(BIN)/python deploy
+	$(BIN)/pytest -v tests/interop/test_deploy_files.py
 
 test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
 	$(BIN)/pytest tests/interop/test_etcdctl.py

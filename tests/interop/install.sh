@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the programs of the interoperability tests into build/interop, except those on PATH in the right version.
-# Usage: install.sh PYTHON [etcd]. With "etcd", only etcd and etcdctl are installed.
+# Usage: install.sh PYTHON [etcd|deploy]. "etcd": only etcd and etcdctl. "deploy": only the tools that check deploy/.
 set -euo pipefail
 python=$1
 root=$PWD/build/interop
@@ -27,12 +27,26 @@ from_conda() { # PROGRAM PACKAGE
     ln -sf "$root/$1/bin/$1" "$root/bin/"
 }
 
-reports $ETCD etcd --version || build_etcd etcd server
-reports $ETCD etcdctl version || build_etcd etcdctl etcdctl
+from_debian() { # PROGRAM PACKAGE; unpacked and not installed, so that no service starts
+    need apt-get "$1"
+    echo "unpacking $2"
+    mkdir -p "$root/$1"
+    (cd "$root/$1" && apt-get download -qq "$2" && dpkg-deb --extract "$2"_*.deb . && rm "$2"_*.deb)
+    ln -sf "$root/$1/usr/bin/$1" "$root/bin/"
+}
+
+if [[ ${2:-} != deploy ]]; then
+    reports $ETCD etcd --version || build_etcd etcd server
+    reports $ETCD etcdctl version || build_etcd etcdctl etcdctl
+fi
 [[ ${2:-} != etcd ]] || exit 0
 
 reports $KUBERNETES kube-apiserver --version || from_conda kube-apiserver kubernetes-server=$KUBERNETES
 reports $KUBERNETES kubectl version --client || from_conda kubectl kubernetes-client=$KUBERNETES
+need systemd-analyze "systemd-analyze (systemd)"
+command -v docker-compose >/dev/null || from_conda docker-compose docker-compose
+command -v promtool >/dev/null || from_debian promtool prometheus
+[[ ${2:-} != deploy ]] || exit 0
 
 if ! command -v initdb >/dev/null; then
     if debian=$(compgen -G '/usr/lib/postgresql/*/bin/initdb' | sort -V | tail -n 1); then

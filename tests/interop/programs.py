@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
 from tests.support.free_ports import addresses
 from tests.support.waiting import HUNG_SECONDS, start_all, until
 
@@ -54,6 +55,33 @@ def fetch(url):
     with suppress(OSError), build_opener(ProxyHandler({})).open(url, timeout=HUNG_SECONDS) as reply:
         return json.load(reply)
     return {}
+
+
+def start_api_server(deployment, spawn, tmp_path):
+    """Start kube-apiserver on the gateways of `deployment`, and return the kubectl command that reaches it."""
+    (port,), key, token = free_ports(1), tmp_path / "accounts.key", secrets.token_hex()
+    run("openssl", "genrsa", "-out", key, "2048")
+    (tmp_path / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
+    server = spawn(
+        *("kube-apiserver", f"--etcd-servers={deployment.urls}", "--etcd-compaction-interval=5s"),
+        *("--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", f"--secure-port={port}"),
+        *("--endpoint-reconciler-type=none", "--service-cluster-ip-range=127.1.0.0/24", f"--cert-dir={tmp_path}"),
+        *(f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"),
+        *(f"--service-account-issuer=https://127.0.0.1:{port}", f"--token-auth-file={tmp_path}/tokens.csv"),
+        "--authorization-mode=RBAC",
+    )
+    command = (
+        *("kubectl", f"--server=https://127.0.0.1:{port}", f"--token={token}", "--kubeconfig=/dev/null"),
+        *(f"--certificate-authority={tmp_path}/apiserver.crt", f"--cache-dir={tmp_path}/cache"),
+    )
+    server.wait_for("Serving securely")
+    wait_api_server(command)
+    return command
+
+
+def wait_api_server(kubectl):
+    """Wait until the server of the command `kubectl` is ready."""
+    until("readyz", lambda: run(*kubectl, "get", "--raw", "/readyz", check=False) == "ok")
 
 
 class Deployment:

@@ -1,0 +1,197 @@
+"""The commands, environments and probes of the files in deploy/, run as local processes."""
+
+import configparser
+import json
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import yaml
+
+from aegis_replication.transport.certificates import Authority
+from tests.deploy.hosts import Host, Network
+from tests.support.waiting import HUNG_SECONDS
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text()
+ENTRYPOINT = json.loads(re.search(r"^ENTRYPOINT (.+)", DOCKERFILE, re.MULTILINE)[1])
+IMAGE_ENVIRONMENT = dict(re.findall(r"^ENV (AEGIS_\w+)=(.+)", DOCKERFILE, re.MULTILINE))
+SERVICES = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
+OBJECTS = {each["kind"]: each for each in yaml.safe_load_all((DEPLOY / "kubernetes/aegis.yaml").read_text())}
+STATEFUL_SET = OBJECTS["StatefulSet"]["spec"]
+[CONTAINER] = STATEFUL_SET["template"]["spec"]["containers"]
+
+# Increments a key until its input ends. A failed, lost or repeated write ends it with an error.
+WRITER = """
+import select, sys
+from aegis_replication import Tls, sync
+with sync.connect(sys.argv[1], tls=Tls(sys.argv[2]) if sys.argv[2] else None, timeout=60) as db:
+    count = db.increment("count")
+    print("writing", flush=True)
+    while not select.select([sys.stdin], [], [], 0.05)[0]:
+        count += 1
+        assert db.increment("count") == count
+    assert int(db.get("count").value) == count > 1
+"""
+
+
+@pytest.fixture
+def network(tmp_path):
+    network = Network(tmp_path)
+    yield network
+    for host in network.hosts:
+        if host.process is not None:
+            host.stop(signal.SIGKILL)
+
+
+@pytest.fixture
+def authority(tmp_path):
+    return Authority.create(tmp_path / "certs")
+
+
+@contextmanager
+def writing(host, endpoints, certificate=""):
+    """Write to the cluster from `host` throughout the block."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with host.spawn("python3", "-c", WRITER, endpoints, certificate, **pipes) as writer:
+        assert writer.stdout.readline() == "writing\n"
+        yield
+        writer.stdin.close()
+        assert writer.wait(HUNG_SECONDS) == 0
+
+
+def start(hosts, wait_ready):
+    for host in hosts:
+        host.start()
+    for host in hosts:
+        wait_ready(host)
+
+
+def restart_in_turn(hosts, wait_ready):
+    for host in reversed(hosts):
+        assert host.stop() == 0
+        start([host], wait_ready)
+
+
+def wait_voters(host, count, *options):
+    """Wait until `aegis status` on `host` reports a healthy cluster of `count` voters."""
+
+    def look():
+        status = json.loads(host.run("aegis", "status", "-o", "json", *options) or "{}")
+        return [node["membership"] for node in status.get("nodes", ())] == ["voter"] * count
+
+    host.wait(f"{count} voters", look)
+
+
+def install(files, directory, mode):
+    directory.mkdir(exist_ok=True)
+    for file in files:
+        Path(shutil.copy(file, directory)).chmod(mode)
+
+
+# --- Kubernetes ---
+
+
+def make_pod(network, ordinal, secret, rejoin=None):
+    """Return a pod as the kubelet sets it up. `rejoin` is the value in the optional config map."""
+    name = f"{OBJECTS['StatefulSet']['metadata']['name']}-{ordinal}"
+    fields = {"metadata.name": name, "metadata.namespace": "shop", "spec.nodeName": f"worker-{ordinal}"}
+    environment = {}
+    for variable in CONTAINER["env"]:
+        if "value" in variable:
+            environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda at: environment[at[1]], variable["value"])
+        elif field := variable["valueFrom"].get("fieldRef"):
+            environment[variable["name"]] = fields[field["fieldPath"]]
+        elif rejoin:
+            environment[variable["name"]] = rejoin
+    host_name = f"{name}.{STATEFUL_SET['serviceName']}.shop.svc"
+    pod = Host(network, host_name, CONTAINER["command"], IMAGE_ENVIRONMENT | environment)
+    mounts = {mount["name"]: Path(pod.rooted(mount["mountPath"])) for mount in CONTAINER["volumeMounts"]}
+    [volume] = STATEFUL_SET["template"]["spec"]["volumes"]
+    (mounts["data"] / "lost+found").mkdir()
+    install(secret, mounts[volume["name"]], volume["secret"]["defaultMode"])
+    return pod
+
+
+def wait_for_probes(pod):
+    ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
+    for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+        probe = CONTAINER[kind]["httpGet"]
+        assert probe["scheme"] == "HTTPS"
+        pod.wait(kind, lambda probe=probe: pod.answers_https(ports[probe["port"]], probe["path"]))
+
+
+def test_the_stateful_set_restarts_grows_and_replaces_a_lost_volume(network, authority, tmp_path):
+    for ordinal in range(4):
+        authority.issue("node", f"aegis-{ordinal}")
+    secret = [tmp_path / "certs/ca.crt", *tmp_path.glob("certs/aegis-*")]
+    pods = [make_pod(network, ordinal, secret) for ordinal in range(STATEFUL_SET["replicas"])]
+    start(pods, wait_for_probes)
+    client = pods[0]
+
+    with writing(client, client.environment["AEGIS_ENDPOINTS"], client.environment["AEGIS_TLS_CERT"]):
+        restart_in_turn(pods, wait_for_probes)
+        start([make_pod(network, 3, secret)], wait_for_probes)
+        wait_voters(client, 4)
+
+        assert client.run("aegis", "node", "remove", "aegis-1") is not None
+        pods[1].stop()
+        shutil.rmtree(pods[1].root)
+        start([make_pod(network, 1, secret, rejoin="aegis-1")], wait_for_probes)
+        wait_voters(client, 4)
+
+
+# --- Compose ---
+
+
+def wait_healthy(container):
+    _, *command = SERVICES[container.name]["healthcheck"]["test"]
+    container.wait("healthy", lambda: container.run(*command) is not None)
+
+
+def test_the_compose_services_restart_and_grow(network):
+    *initial, extra = (
+        Host(network, name, ENTRYPOINT + service["command"], IMAGE_ENVIRONMENT | service["environment"])
+        for name, service in SERVICES.items()
+    )
+    start(initial, wait_healthy)
+
+    with writing(initial[0], initial[0].environment["AEGIS_ENDPOINTS"]):
+        restart_in_turn(initial, wait_healthy)
+        start([extra], wait_healthy)
+        wait_voters(initial[0], 4)
+
+
+# --- systemd ---
+
+
+def make_machine(network, number, authority):
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read(DEPLOY / "systemd/aegis.service")
+    machine = Host(network, f"db{number}", shlex.split(unit["Service"]["ExecStart"]), {})
+    own_lines = re.compile(r"^(node_id|peer_advertise|tls_cert) = .*", re.MULTILINE)
+    config = (DEPLOY / "systemd/aegis.toml").read_text()
+    config = own_lines.sub(lambda line: re.sub(r"(?<=[nb])1", str(number), line[0]), config)
+    (machine.root / "etc/aegis/aegis.toml").write_text(machine.rooted(config))
+    cert = Path(authority.issue("node", f"n{number}").cert)
+    install([cert, cert.with_suffix(".key"), cert.with_name("ca.crt")], machine.root / "etc/aegis", 0o640)
+    return machine
+
+
+def wait_ready(machine):
+    machine.wait("ready", lambda: machine.answers_https(7482, "/readyz"))
+
+
+def test_the_systemd_unit_survives_a_reload_and_restarts(network, authority):
+    machines = [make_machine(network, number, authority) for number in (1, 2, 3)]
+    start(machines, wait_ready)
+
+    with writing(machines[0], "db1:7480,db2:7480,db3:7480", "/etc/aegis/n1.crt"):
+        machines[0].process.send_signal(signal.SIGHUP)
+        restart_in_turn(machines[1:], wait_ready)
+        wait_voters(machines[0], 3, "--endpoints", "db1:7480", "--tls-cert", "/etc/aegis/n1.crt")
