@@ -126,17 +126,17 @@ def wait_for_probes(pod):
         pod.wait(kind, lambda probe=probe: pod.answers_https(ports[probe["port"]], probe["path"]))
 
 
-def test_the_stateful_set_restarts_grows_and_replaces_a_lost_volume(network, authority, tmp_path):
+def test_the_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, authority, tmp_path):
     for ordinal in range(4):
         authority.issue("node", f"aegis-{ordinal}")
     secret = [tmp_path / "certs/ca.crt", *tmp_path.glob("certs/aegis-*")]
     pods = [make_pod(network, ordinal, secret) for ordinal in range(STATEFUL_SET["replicas"])]
     start(pods, wait_for_probes)
-    client = pods[0]
+    client, extra = pods[0], make_pod(network, 3, secret)
 
     with writing(client, client.environment["AEGIS_ENDPOINTS"], client.environment["AEGIS_TLS_CERT"]):
         restart_in_turn(pods, wait_for_probes)
-        start([make_pod(network, 3, secret)], wait_for_probes)
+        start([extra], wait_for_probes)
         wait_voters(client, 4)
 
         assert client.run("aegis", "node", "remove", "aegis-1") is not None
@@ -144,6 +144,10 @@ def test_the_stateful_set_restarts_grows_and_replaces_a_lost_volume(network, aut
         shutil.rmtree(pods[1].root)
         start([make_pod(network, 1, secret, rejoin="aegis-1")], wait_for_probes)
         wait_voters(client, 4)
+
+        assert client.run("aegis", "node", "decommission", "aegis-3") is not None
+        assert extra.stop() == 0
+        wait_voters(client, 3)
 
 
 # --- Compose ---

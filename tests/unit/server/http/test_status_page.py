@@ -27,7 +27,7 @@ NODES = ("n1", "n2", "n3")
 class FakeCluster:
     """Three nodes that n2 leads. Acts as the node n1 and as its dialer."""
 
-    id, has_started = "n1", True
+    id, has_started, failure = "n1", True, ""
 
     def __init__(self):
         self.addresses = {node: f"{node}:7480" for node in NODES}
@@ -44,6 +44,9 @@ class FakeCluster:
             "connected_peers": sorted({*NODES} - self.dead - {node}),
             "groups": {"1": group},
         }
+
+    def liveness(self):
+        return {"failed": self.failure}
 
     def shard_overview(self):
         return None
@@ -117,6 +120,13 @@ def test_the_token_is_passed_on_only_if_the_node_has_no_other_proof(needs_token)
 
     assert (("n2", wire.LOGIN, b"secret") in cluster.requests) == needs_token
     assert "secret" not in json.dumps(state) + repr(Request(token=b"secret"))
+
+
+def test_a_failed_node_reports_its_failure_instead_of_its_last_state():
+    cluster = FakeCluster()
+    cluster.failure = "stopped by itself: the disk failed"
+
+    assert state_of(cluster) == {"error": "n1 stopped by itself: the disk failed"}
 
 
 def test_nodes_without_client_ports_are_not_taken_for_dead():

@@ -64,9 +64,11 @@ class ClusterMonitor:
             self._links.close()
 
     async def state(self, request: Request) -> Answer:
-        """Return the state of the cluster, or 503 before the node has started."""
+        """Return the state of the cluster, or 503 if the node hasn't started or has failed."""
         if not self._node.has_started:
             return error(503, f"{self._node.id} is still starting")
+        if failure := self._node.liveness().get("failed"):  # the program that embeds the node may live on
+            return error(503, f"{self._node.id} {failure}")
         async with self._lock:
             if self._age_seconds >= FRESH_SECONDS:
                 state = await self._collect(request.token if self._needs_token() else b"")
