@@ -194,7 +194,7 @@ docs: install ## run every Python block of README.md and docs/
 site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a broken link fails
 	$(BIN)/python tools/site/stage.py build/site
 	rm -rf site
-	$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
+	$(BIN)/sphinx-build --quiet --jobs auto --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
 	@echo "Open site/index.html"
 
 clean: ## remove .venv and everything built or cached

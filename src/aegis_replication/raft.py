@@ -1,4 +1,4 @@
-"""RaftNode, for programs that use Raft directly. The algorithm is in `_core.consensus.raft`."""
+"""RaftNode, for programs that use Raft directly. `Raft` is the algorithm, without I/O."""
 
 import asyncio
 import os

@@ -33,6 +33,14 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert broken(page, page.read_text(encoding="utf-8")) == []
 
 
+def test_the_index_lists_every_page_of_the_manual() -> None:
+    docs = ROOT / "docs"
+
+    listed = re.findall(r"^- \[.+?\]\((.+?)\)", (docs / "index.md").read_text(encoding="utf-8"), flags=re.MULTILINE)
+
+    assert {docs / path for path in ["index.md", *listed]} == set(docs.rglob("*.md"))
+
+
 def test_a_broken_link_is_noticed() -> None:
     page = ROOT / "README.md"
 

@@ -1,5 +1,6 @@
 """The Sphinx configuration of the manual. `make site` builds the pages that stage.py has collected."""
 
+import re
 import textwrap
 from typing import Any
 
@@ -15,6 +16,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc"]
 myst_heading_anchors = 4  # the same anchors as on GitHub
 smartquotes = False  # `--flag` must not become a dash
 highlight_language = "text"
+suppress_warnings = ["misc.highlighting_failure"]  # a block in an unknown language is shown as plain text
 
 autodoc_member_order = "bysource"
 add_module_names = False
@@ -33,6 +35,8 @@ _MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
 def render_docstring(_app: Sphinx, _what: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:
     """Render a docstring as Markdown, because autodoc would read it as reStructuredText."""
     if html := _MARKDOWN.render("\n".join(lines)):
+        html = html.replace("<pre><code", '<div class="highlight"><pre><code').replace("</pre>", "</pre></div>")
+        html = re.sub("(?<!<pre>)<code>", '<code class="literal">', html)  # the theme styles these classes
         lines[:] = [".. raw:: html", "", *textwrap.indent(html, "   ").splitlines(), ""]
 
 

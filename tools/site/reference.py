@@ -43,10 +43,11 @@ MODULES = (PACKAGE, *(f"{PACKAGE}.{name}" for name in SUBMODULES))
 
 def generated_pages() -> dict[str, str]:
     """Return the text of each generated page, by its path in the site."""
+    entries = "".join(f"{name.removeprefix(f'{PACKAGE}.')} <api/{name}>\n" for name in MODULES)
     return {
         "reference/cli.md": commands_page(),
         "reference/settings.md": settings_page(),
-        "reference/api.md": "# Python API\n\n```{toctree}\n:maxdepth: 1\n\napi/" + "\napi/".join(MODULES) + "\n```\n",
+        "reference/api.md": f"# Python API\n\n```{{toctree}}\n:maxdepth: 1\n\n{entries}```\n",
         **{f"reference/api/{name}.rst": module_page(name) for name in MODULES},
     }
 
