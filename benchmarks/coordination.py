@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from peers import Etcd
+from peers import START_SECONDS_MAX, Etcd
 
 import aegis_replication as aegis
 from aegis_replication._tools.bench.kv import KvBench, measure
@@ -282,7 +282,7 @@ async def measure_clients(options: argparse.Namespace, directory: Path) -> list[
 # --- failover and expiry ---
 
 
-async def load_through_failover(cluster: LocalProcesses, seconds: float) -> None:
+async def load_through_failover(cluster: LocalProcesses, seconds: float, has_begun: asyncio.Event) -> None:
     """Write at full speed, and kill the leader halfway. The load generator is restarted at the new leader."""
 
     def load(duration: float) -> None:
@@ -292,6 +292,7 @@ async def load_through_failover(cluster: LocalProcesses, seconds: float) -> None
         measure(KvBench(local=0, endpoints=endpoints, seconds=duration, warmup_seconds=0.0), None)
 
     first = asyncio.create_task(asyncio.to_thread(load, seconds))
+    await asyncio.wait_for(has_begun.wait(), START_SECONDS_MAX)
     await asyncio.sleep(seconds / 2)
     say("  killing the leader, which also ends the first load generator")
     cluster.nodes[await asyncio.to_thread(cluster.wait_leader)].kill()
@@ -304,11 +305,13 @@ async def load_through_failover(cluster: LocalProcesses, seconds: float) -> None
 async def measure_failover(options: argparse.Namespace, directory: Path) -> list[Row]:
     """Follow all writes with one watcher. Each write has a revision, so a gap or a repeat shows."""
     figure, seconds, count = f"One watcher, {options.follow:g} s of writes with a failover", options.follow, 0
+    has_begun = asyncio.Event()
 
     async def follow(changes: AsyncIterator[Any]) -> None:
         """Count the changes up to the last key."""
         nonlocal count
         first = (await anext(changes)).revision
+        has_begun.set()
         async for change in changes:
             count += 1
             if change.revision != first + count:
@@ -319,7 +322,7 @@ async def measure_failover(options: argparse.Namespace, directory: Path) -> list
     with nodes(directory / "failover") as cluster:
         async with aegis.connect(cluster.url) as db, db.watch() as changes:
             following = asyncio.create_task(follow(changes))
-            await load_through_failover(cluster, seconds)
+            await load_through_failover(cluster, seconds, has_begun)
             await db.put("last", "")
             try:
                 await following
@@ -328,18 +331,25 @@ async def measure_failover(options: argparse.Namespace, directory: Path) -> list
     return [Row(figure, f"{count / seconds:,.0f} events a second, none missed", "", "keeps up", True)]
 
 
+async def put_expiring(db: aegis.Client, due: float) -> None:
+    """Write the keys that expire at the monotonic time `due`."""
+    for first in range(0, EXPIRING_KEYS, BATCH_KEYS):
+        batch, ttl = db.batch(), due - time.monotonic()
+        if ttl < 0.01:
+            raise SystemExit("the keys began to expire before all were written: run it again on a quiet machine")
+        for number in range(first, first + BATCH_KEYS):
+            batch.put(f"token/{number}", VALUE, ttl=ttl)
+        await batch.commit()
+
+
 async def measure_expiry(options: argparse.Namespace, directory: Path) -> list[Row]:
     """Let many keys expire within one moment, and count the elections until they are gone."""
     with nodes(directory / "expiry") as cluster:
         async with aegis.connect(cluster.url) as db:
-            due = time.monotonic() + 3 * options.seconds
-            for first in range(0, EXPIRING_KEYS, BATCH_KEYS):
-                batch, ttl = db.batch(), due - time.monotonic()
-                if ttl < 0.1:
-                    raise SystemExit("the keys began to expire before all were written: give more --seconds")
-                for number in range(first, first + BATCH_KEYS):
-                    batch.put(f"token/{number}", VALUE, ttl=ttl)
-                await batch.commit()
+            began = time.monotonic()
+            await put_expiring(db, began + 3600)
+            due = time.monotonic() + 2 * (time.monotonic() - began)  # the second pass has twice the time of the first
+            await put_expiring(db, due)
             terms = cluster.terms()
             await asyncio.sleep(due - time.monotonic())
 

@@ -247,6 +247,8 @@ class Load:
             client, data = link.client, link.socket.recv(1 << 16)  # malloc maps a larger buffer anew each time
         except ssl.SSLWantReadError:  # only a part of a record has come
             return
+        except ConnectionResetError:
+            raise SystemExit("the node reset a connection under load") from None
         if not data:
             raise SystemExit("the node closed a connection under load")
         if link.buffer:
