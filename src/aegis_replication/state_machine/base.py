@@ -252,10 +252,16 @@ def restore_in_steps(machine: Machine | CommandMachine, pieces: Iterable[bytes])
 def first_step(steps: Steps) -> Any:
     """Run the first step. If it was the only one, return the result; otherwise return the remaining steps."""
     try:
-        next(steps)
+        handled = next(steps)
     except StopIteration as end:
         return end.value
-    return steps
+    return _after_step(handled, steps)
+
+
+def _after_step(handled: int, steps: Steps) -> Steps:
+    """Yield the work of a step that has already run, so that it counts against the turn. Then continue `steps`."""
+    yield handled
+    return (yield from steps)
 
 
 def finish(steps: Steps) -> Any:

@@ -68,6 +68,16 @@ def test_results_state_and_copies_are_those_of_one_go(seed: int, monkeypatch: py
     assert paused > 50, f"seed {seed}: nothing took several steps"
 
 
+@pytest.mark.parametrize("size", [999, 1000, 1999, 2000])
+def test_most_of_a_batch_counts_against_the_turn(size: int) -> None:
+    batch = Batch(tuple(Put(b"%d" % number, b"") for number in range(size)))
+    payload = join_commands([encode_command(NO_SESSION, 0, 0, batch)])
+
+    steps = apply_in_steps(SessionMachine(KeyValueMachine()), make_entry(1, 1, 1, Kind.COMMANDS, payload, count=1))
+
+    assert size / 2 < sum(steps) <= size
+
+
 def test_sessions_that_expire_together_are_forgotten_in_steps() -> None:
     machine = SessionMachine(KeyValueMachine(), idle_ms=1)
     names = [b"%016d" % number for number in range(3000)]
