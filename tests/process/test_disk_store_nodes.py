@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -127,3 +128,20 @@ def test_a_forked_child_leaves_the_store_alone_and_is_told_why_it_cannot_open_on
 
     assert "spawn" in output
     assert "b'value'" in output
+
+
+async def test_a_turn_applies_a_bounded_number_of_keys_to_the_disk_store(tmp_path):
+    async with aegis.open(tmp_path, store="disk") as db:
+        await db.put("first", "")
+        [replica] = db.node.engine.replicas.values()
+        batches = [db.batch() for _ in range(8)]
+        for number in range(2000):
+            batches[number % 8].put(str(number), "")
+
+        writing, sizes = asyncio.gather(*(batch.commit() for batch in batches)), [1]
+        while not writing.done():
+            await asyncio.sleep(0)
+            sizes.append(len(replica.store))
+
+    assert sizes[-1] == 2001
+    assert max(after - before for before, after in pairwise(sizes)) <= 1000

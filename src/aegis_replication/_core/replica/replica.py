@@ -170,7 +170,7 @@ class Replica:
         self.commands = Commands(
             self.raft,
             self.machine,
-            spec.limits,
+            spec.limits if self.store is None else spec.limits.on_disk(),
             applied=start.position.index if start.restoring is None else 0,
             now_ms=now_ms,
             snapshots=self.snapshots,

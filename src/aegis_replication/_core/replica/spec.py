@@ -27,6 +27,10 @@ class ReplicaLimits(msgspec.Struct, frozen=True):
     apply_commands: int = 2000  # applied in one turn; the others wait for the next, so that heartbeats are never late
     compare_every_ms: float = 5_000.0  # shortest pause between comparisons of the replicas' states; infinite: none
 
+    def on_disk(self) -> "ReplicaLimits":
+        """Return the limits for a replica with the disk store, whose writes take several times as long."""
+        return msgspec.structs.replace(self, apply_commands=min(self.apply_commands, 500))
+
 
 class GroupSpec(msgspec.Struct):
     """The settings and recovered state that a replica starts from."""
