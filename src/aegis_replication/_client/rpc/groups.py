@@ -1,6 +1,7 @@
 """A client's writes and reads in one Raft group, at each consistency level."""
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
@@ -92,6 +93,12 @@ class Group:
             await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
         return answer
 
+    def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
+        """Send a linearizable query to the leader, and return the future of the reply body."""
+        call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
+        self.router.send(call)
+        return call.future
+
     async def get_many(
         self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
@@ -100,13 +107,18 @@ class Group:
         while len(found) < len(keys):
             query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
             found += decode_result(GetMany, await self.ask(query, reading, seconds, name))
-        return [
-            None if item is None else KeyValue(key, item.value, item.version)
-            for key, item in zip(keys, found, strict=True)
-        ]
+        return key_values(keys, found)
 
     async def _members(self, *, timeout: float) -> MemberList:
         """Return the group's members as its leader sees them."""
         call = self.router.new_call(wire.ADMIN, Members(), encode_admin(Members()), timeout)
         self.router.send(call)
         return decode_members(await call.future)
+
+
+def key_values(keys: Sequence[bytes], items: Sequence[Item | None]) -> list[KeyValue | None]:
+    """Return the result of a GetMany with the key of each item. The result may cover only the first of `keys`."""
+    return [
+        None if item is None else KeyValue(key, item.value, item.version)
+        for key, item in zip(keys, items, strict=False)
+    ]

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.groups import Group, key_values
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
 from aegis_replication._client.sharding.layouts import Layout, Layouts
@@ -39,6 +40,7 @@ from aegis_replication.state_machine.commands import (
     Count,
     DeleteRange,
     Get,
+    GetMany,
     Guard,
     Keys,
     KeyValue,
@@ -267,9 +269,19 @@ async def read_keys(
         parts.setdefault(shard, []).append(key)
     if len(parts) == 1:
         return await groups[owners[0]].get_many(keys, reading, seconds, name)
-    found = await _gather({id_: groups[id_].get_many(parts[id_], reading, seconds, name) for id_ in parts})
-    items = {shard: iter(part) for shard, part in found.items()}
-    return [next(items[shard]) for shard in owners]
+    queries = {shard: GetMany(tuple(part[:KEYS_PER_REPLY_MAX])) for shard, part in parts.items()}
+    found: dict[GroupId, list[KeyValue | None]] = {}
+    unread: dict[GroupId, list[bytes]] = {}
+    for shard, items in (await _ask_each(layout, queries, reading, _deadline(seconds), name)).items():
+        found[shard] = key_values(parts[shard], items)
+        if len(items) < len(parts[shard]):
+            unread[shard] = parts[shard][len(items) :]
+    if unread:
+        rests = await _gather({id_: groups[id_].get_many(unread[id_], reading, seconds, name) for id_ in unread})
+        for shard, rest in rests.items():
+            found[shard] += rest
+    iterators = {shard: iter(part) for shard, part in found.items()}
+    return [next(iterators[shard]) for shard in owners]
 
 
 async def _read(
@@ -292,8 +304,19 @@ async def _ask_each(
 ) -> dict[GroupId, Any]:
     """Ask each shard its query, all at once, and return their results."""
     seconds = seconds_until(deadline)
-    bodies = await _gather({id_: layout.groups[id_].ask(queries[id_], reading, seconds, name) for id_ in queries})
-    return {shard: decode_result(type(queries[shard]), body) for shard, body in bodies.items()}
+    if reading != READINGS[QUORUM]:
+        bodies = await _gather({id_: layout.groups[id_].ask(queries[id_], reading, seconds, name) for id_ in queries})
+        return {shard: decode_result(type(queries[shard]), body) for shard, body in bodies.items()}
+    answers: dict[GroupId, asyncio.Future[bytes]] = {}  # each read is a single request, which needs no task
+    try:
+        for shard, query in queries.items():
+            answers[shard] = layout.groups[shard].send_query(query, seconds, name)
+        return {shard: decode_result(type(queries[shard]), await answer) for shard, answer in answers.items()}
+    except BaseException:
+        for answer in answers.values():
+            answer.cancel()
+            ignore_error(answer)
+        raise
 
 
 async def _divide_limit(

@@ -1,5 +1,6 @@
 """Read-only views of all shards at one point of the serial order."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -157,7 +158,7 @@ class _PastReply(msgspec.Struct, array_like=True):
 
 
 class _PastGroup(Group):
-    """A group that answers queries as of one revision. It supports only `ask` and `get_many`."""
+    """A group that answers queries as of one revision. It supports only `ask`, `send_query` and `get_many`."""
 
     def __init__(self, group: Group, history_id: int, revision: int) -> None:
         self._group, self._as_of = group, partial(AsOf, history_id, revision)
@@ -166,6 +167,10 @@ class _PastGroup(Group):
         """Return the reply body that `query` had at the revision."""
         body = await self._group.ask(self._as_of(query), reading, seconds, name)
         return bytes(msgspec.msgpack.decode(body, type=_PastReply).result)
+
+    def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
+        """Return the future of the reply body that `query` had at the revision."""
+        return asyncio.ensure_future(self.ask(query, READINGS[QUORUM], seconds, name))
 
 
 def _past(layout: Layout, marks: _Marks) -> Layout:

@@ -432,3 +432,15 @@ async def test_a_scan_gets_its_turn(cluster, db):
     assert await asyncio.wait_for(count, 0.1) == 2
     cluster.deliver()
     assert await later
+
+
+@story
+async def test_a_read_over_several_shards_continues_after_a_full_reply(cluster, db):
+    large = [cluster.key_in(2, b"%d/" % number) for number in range(3)]
+    for number, key in enumerate(large):
+        await db.put(key, bytes([number]) * 600_000)
+    await db.put(cluster.c, "c")
+
+    found = await db.transaction().get_many([large[0], cluster.c, *large[1:], cluster.b])
+
+    assert [item and item.value[:1] for item in found] == [b"\0", b"c", b"\1", b"\2", None]
