@@ -26,6 +26,8 @@ def whole_number(value: object) -> int | None:
 
 def real_number(value: object) -> float | None:
     """Return `value` as a float if it is a real number, also one of numpy. Return None otherwise, also for a bool."""
+    if type(value) is float:
+        return value
     if isinstance(value, bool) or not isinstance(value, Number):
         return None
     try:
@@ -50,6 +52,8 @@ def plain_value(value: object) -> object:
 
 def several(what: str, values: Iterable[Value], error: type[AegisError] = InvalidArgument) -> Iterable[Value]:
     """Return `values` if they can be iterated over; else raise `error`, also for text, which is one value."""
+    if type(values) is list:
+        return values
     if isinstance(values, str | bytes | bytearray | memoryview):
         raise error(f"{what} = {shortened(values)} is a single value, but a list is expected: wrap it in a list")
     if not isinstance(values, Iterable):

@@ -169,7 +169,11 @@ class Transaction:
 
         A value that this transaction has written has the version 0, since it gets one only at the commit.
         """
-        return (await self.get_many([key]))[0]
+        self._require_open()
+        name = text_key(key)
+        if name not in self._read and name not in self._written and not self._ranges.is_cleared(name):
+            await self._fetch([name])
+        return self._shown(name)
 
     async def get_many(self, keys: Iterable[Text]) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
