@@ -111,7 +111,7 @@ class DistributedTransaction:
     async def execute_on_shard(self, shard: int, operation: TransactionOperation) -> Any:
         """Run `operation` on a key of `shard` and return its result. Writes are buffered until the commit.
 
-        `Client.shard_of` tells a key's shard; a cluster without sharding has one, number 1. Raises InvalidArgument if
+        `Client.shard_of` returns a key's shard; a cluster without sharding has only shard 1. Raises InvalidArgument if
         the key is in another shard. One transaction may use any number of shards.
         """
         if isinstance(operation, TransactionOperation):
@@ -128,7 +128,7 @@ class DistributedTransaction:
                 return await self._tx.cas(key, new, expect_version=0)
             case CompareAndSwap(key, expected, new):
                 return await self._tx.cas(key, new, expect=expected)
-        raise InvalidArgument(f"{operation!r} is no operation: give a Read, Write, Delete or CompareAndSwap")
+        raise InvalidArgument(f"{operation!r} is not an operation: give a Read, Write, Delete or CompareAndSwap")
 
     async def _require_shard(self, shard: int, key: bytes | str) -> None:
         """Raise InvalidArgument unless `key` belongs to `shard`, or may have belonged to it before a split."""
@@ -136,10 +136,10 @@ class DistributedTransaction:
         if shard == owner and not isinstance(shard, bool):
             return
         if owner == DATA_GROUP:
-            raise InvalidArgument(f"shard {shard!r} isn't here: this cluster keeps all keys in shard {DATA_GROUP}")
+            raise InvalidArgument(f"shard {shard!r} doesn't exist: this cluster keeps all keys in shard {DATA_GROUP}")
         shards = await self._db.shard_map()
         if shards is None or not shards.may_descend_from(owner, shard):
-            raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: ask db.shard_of(key)")
+            raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: call db.shard_of(key)")
 
     async def commit(self) -> None:
         """Commit, as TransactionCoordinator.commit does."""
@@ -151,7 +151,7 @@ class DistributedTransaction:
 
 
 class TransactionCoordinator:
-    """Begins and ends transactions. `db` is what `connect()` or `open()` returned, or a Cluster around it."""
+    """A coordinator that begins and ends transactions. `db` is the result of `connect()` or `open()`, or a Cluster."""
 
     __slots__ = ("_db", "_timeout")
 
@@ -159,8 +159,8 @@ class TransactionCoordinator:
         client = getattr(db, "client", db)
         if not isinstance(client, Client):
             raise InvalidArgument(
-                f"db = {db!r}: give an asynchronous client, as aegis_replication.connect(), open() and "
-                "LocalCluster.client() return it"
+                f"db = {db!r}: give an asynchronous client, as returned by aegis_replication.connect(), open() or "
+                "LocalCluster.client()"
             )
         self._db, self._timeout = client, timeout
 

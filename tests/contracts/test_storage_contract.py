@@ -481,9 +481,11 @@ def test_a_snapshot_of_another_group_or_cluster_is_refused_by_name(reopen: Open)
     target = reopen()
     target.recover()
 
-    with pytest.raises(WrongIdentity, match=r"holds group 1, not group 2: nothing was taken from it"):
+    with pytest.raises(WrongIdentity, match=r"holds group 1, not group 2: it was not used"):
         target.snapshots.receiver.receive(2, meta(9), 0, len(data), data)
-    with pytest.raises(WrongIdentity, match=r"is of cluster 'elsewhere', this directory of cluster 'contract'"):
+    with pytest.raises(
+        WrongIdentity, match=r"belongs to cluster 'elsewhere', but this directory to cluster 'contract'"
+    ):
         target.snapshots.receiver.receive(1, meta(9), 0, total, foreign)
 
     assert target.snapshots.receiver.receive(1, meta(9), 0, len(data), data) == len(data)

@@ -136,7 +136,7 @@ def test_keys_that_are_no_list_are_refused() -> None:
         TwoPhaseCommit("t", {"a": "order/17"})
     with pytest.raises(InvalidArgument, match="keys of t = 'order/17' is a single value"):
         ParticipantHandler("a", pending={"t": "order/17"})
-    with pytest.raises(InvalidArgument, match="name each participant and its keys"):
+    with pytest.raises(InvalidArgument, match="list each participant and its keys"):
         TwoPhaseCommit("t", ["a"])  # type: ignore[arg-type]
 
 

@@ -101,7 +101,9 @@ def test_a_leaders_snapshot_that_reaches_as_far_takes_its_place_and_the_log_goes
     assert is_news
     assert not raft.repair.is_needed
     assert [each.index for each in output.committed] == list(range(index + 1, 7))
-    assert [each.why for each in output.changes] == [f"the state, damaged here, came whole from b, up to entry {index}"]
+    assert [each.why for each in output.changes] == [
+        f"received an intact copy of the damaged state from b, up to entry {index}"
+    ]
 
 
 def test_one_that_does_not_reach_so_far_is_of_no_use() -> None:
@@ -146,7 +148,7 @@ def test_it_says_what_it_waits_for() -> None:
     before = raft.repair.describe()
     told(raft, "c", EntriesLacked((STATE,)))
 
-    assert first == ["4.snap: rotten: waiting for a leader's snapshot, not standing for election"]
+    assert first == ["4.snap: rotten: waiting for a leader's snapshot, and starting no elections"]
     assert before == "the state up to entry 4 is damaged on this disk: waiting for b, c"
     assert raft.repair.describe() == f"{before.removesuffix('b, c')}b; c can't help"
 

@@ -136,11 +136,11 @@ def test_it_asks_nobody_whose_program_does_not_know_the_question_and_says_so_onc
 
     assert output.messages == [("c", wanted((2, 3)))]
     assert [each.why for each in output.changes] == [
-        "b can't be asked for what is damaged without format 2: upgrade there, or take format_highest away"
+        "b can't serve repairs without format 2: upgrade there, or remove format_highest"
     ]
     assert {target for target, _ in later.messages} == {"c"}
     assert not later.changes
-    assert "waiting for b, c; b can't be asked for what is damaged without format 2" in waiting
+    assert "waiting for b, c; b can't serve repairs without format 2" in waiting
     assert ("b", wanted((2, 3))) in upgraded
 
 
@@ -181,7 +181,7 @@ def test_what_came_is_written_and_counts_once_that_is_durable() -> None:
     assert [each.index for each in after.committed] == [3, 4, 5]
     assert after.committed[0] == entry(2, 3, b"3")
     assert [each.matched for each in only(after.messages, AppendReply)] == [5]
-    assert [each.why for each in output.changes] == ["entry 3, damaged here, came whole from c; 0 are missing"]
+    assert [each.why for each in output.changes] == ["received an intact copy of damaged entry 3 from c; 0 are missing"]
     assert (raft.repair.repaired, raft.repair.damaged, raft.repair.describe()) == (1, 0, "")
 
 
@@ -310,12 +310,12 @@ def test_it_says_what_is_damaged_and_who_is_waited_for() -> None:
     told(raft, "c", EntriesLacked((Loss(2, 3),)))
     without_both = raft.repair.describe()
 
-    assert first == ["entries 2:3, 2:4 are damaged on this disk: asking the others, not standing for election"]
+    assert first == ["entries 2:3, 2:4 are damaged on this disk: fetching them from peers, and starting no elections"]
     assert before == "entry 3 (and 1 more) is damaged on this disk: waiting for b, c"
     assert without_b == "entry 3 (and 1 more) is damaged on this disk: waiting for c; b can't help"
     assert (
         without_both
-        == "entry 3 (and 1 more) is damaged on this disk: waiting for b, c, of which none holds it whole now"
+        == "entry 3 (and 1 more) is damaged on this disk: waiting for b, c, none of which has an intact copy now"
     )
 
 

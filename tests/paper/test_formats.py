@@ -161,7 +161,9 @@ def test_other_changes_keep_the_format() -> None:
 def test_a_node_that_can_not_write_the_format_does_not_start_and_names_both() -> None:
     entries = [entry(1, 1, newer(), kind=CONFIGURATION, count=0)]
 
-    with pytest.raises(IncompatibleVersion, match=r"a: group \d+ writes format 2, .* up to 1 \(its program knows 1 to"):
+    with pytest.raises(
+        IncompatibleVersion, match=r"a: group \d+ writes format 2, .* up to 1 \(its release supports 1 to"
+    ):
         replica(entries=entries, format_highest=1)
 
     assert replica(entries=entries).configuration.format == 2
@@ -187,7 +189,7 @@ def test_a_peer_that_can_not_read_the_format_is_not_spoken_with() -> None:
     raft = replica(entries=[entry(1, 1, newer(), kind=CONFIGURATION, count=0)])
     refusal = raft.configurations.member_refusal
 
-    assert "b knows formats up to 1, this group writes format 2" in refusal("b", OLD).reason
+    assert "b supports formats up to 1, but this group writes format 2" in refusal("b", OLD).reason
     assert "up to 1" in refusal("b", PeerInfo(configuration=EntryId(9, 99))).reason, "whatever else it knows"
     assert refusal("b", NEW) is None
 
@@ -227,5 +229,5 @@ def test_a_first_configuration_is_of_the_first_format_on_every_node() -> None:
 
 @pytest.mark.parametrize("value", [0, FORMAT_HIGHEST + 1, True, "2"])
 def test_a_format_that_this_program_does_not_know_can_not_be_set(value: object) -> None:
-    with pytest.raises(ConfigError, match=f"this program knows formats 1 to {FORMAT_HIGHEST}"):
+    with pytest.raises(ConfigError, match=f"this release supports formats 1 to {FORMAT_HIGHEST}"):
         RaftConfig(1, format_highest=value)

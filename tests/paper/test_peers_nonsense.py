@@ -163,7 +163,7 @@ def test_a_leader_that_contradicts_the_last_entry_of_a_snapshot_is_named_too() -
 
     raft.step("c", append(3, (1, 1), [3, 3, 3]))
 
-    assert "its committed entry 3 isn't the one that c leads with" in raft.repair.describe()
+    assert "its committed entry 3 differs from that of leader c" in raft.repair.describe()
 
 
 def test_a_configuration_with_a_name_that_is_no_text_is_malformed() -> None:

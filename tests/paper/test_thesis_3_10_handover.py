@@ -48,9 +48,9 @@ def test_nothing_is_proposed_meanwhile() -> None:
     raft = replicating()
     raft.transfer("b")
 
-    with pytest.raises(Overloaded, match="hands over to b"):
+    with pytest.raises(Overloaded, match="being transferred to b"):
         raft.propose(1, b"x", count=1)
-    with pytest.raises(ChangePending, match="hands over to b"):
+    with pytest.raises(ChangePending, match="being transferred to b"):
         raft.propose_change(AddLearner("x"))
 
     assert not raft.may_propose
@@ -106,7 +106,7 @@ def test_asking_again_changes_nothing() -> None:
 
     raft.transfer("b")
     raft.transfer("b")
-    with pytest.raises(ChangePending, match="to b already"):
+    with pytest.raises(ChangePending, match="already being transferred to b"):
         raft.transfer("c")
 
     assert told_to_lead(settle(raft)) == ["b"]

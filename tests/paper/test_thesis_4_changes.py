@@ -193,7 +193,7 @@ def test_no_more_learners_wait_for_promotion_than_may_be_voters() -> None:
     raft.propose_change(AddLearner("x", promote=True))
     let_commit(raft)
 
-    with pytest.raises(InvalidArgument, match="26 voters and 26 members: at most 25"):
+    with pytest.raises(InvalidArgument, match="26 voters and 26 members exceed the limits of 25"):
         raft.propose_change(AddLearner("y", promote=True))
 
 
@@ -240,11 +240,11 @@ def test_what_is_so_already_appends_nothing() -> None:
         (Demote("z"), UnknownMember, "nothing to demote"),
         (SetAddress("z", "h:1"), UnknownMember, "no address to change"),
         (SetAddress("b", "nowhere"), InvalidArgument, "host:port"),
-        (AddLearner("b"), MemberExists, "is a voter already"),
+        (AddLearner("b"), MemberExists, "is already a voter"),
         (AddLearner("no name"), InvalidArgument, "node id"),
-        (Replace("z", "y"), UnknownMember, "no place to take"),
-        (Replace("b", "b"), InvalidArgument, "can't take its own place"),
-        (Replace("b", "c"), MemberExists, "c is a voter already, so there would be one less"),
+        (Replace("z", "y"), UnknownMember, "so it can't be replaced"),
+        (Replace("b", "b"), InvalidArgument, "can't replace itself"),
+        (Replace("b", "c"), MemberExists, "c is already a voter: replace"),
     ],
 )
 def test_a_change_that_makes_no_sense_is_refused_by_name(change, error, words: str) -> None:
@@ -264,7 +264,7 @@ def test_who_is_about_to_take_one_place_takes_no_other() -> None:
     raft.propose_change(Replace("b", "x"))
     let_commit(raft)
 
-    with pytest.raises(MemberExists, match="x is about to take the place of b"):
+    with pytest.raises(MemberExists, match="x is about to replace b"):
         raft.propose_change(Replace("c", "x"))
 
 
@@ -399,7 +399,7 @@ def test_a_removed_leader_hands_over_and_goes() -> None:
     while raft.is_leader:
         time_out(raft)
         acknowledge(raft, "b", "c")
-    assert raft.take_output().changes[-1].why == "is no voter any more"
+    assert raft.take_output().changes[-1].why == "is no longer a voter"
 
 
 def test_a_removed_leader_begins_no_further_change() -> None:
@@ -412,7 +412,7 @@ def test_a_removed_leader_begins_no_further_change() -> None:
     raft.on_introduction("b", PeerInfo(peer_address="b.test:7482"))
 
     acknowledge(raft, "b", "c")
-    with pytest.raises(ChangePending, match="a is no voter any more"):
+    with pytest.raises(ChangePending, match="a is no longer a voter"):
         raft.propose_change(AddLearner("x"))
     settle(raft)
 
@@ -420,7 +420,7 @@ def test_a_removed_leader_begins_no_further_change() -> None:
     for _ in range(20):
         time_out(raft)
     assert not raft.is_leader
-    assert raft.take_output().changes[-1].why == "is no voter any more"
+    assert raft.take_output().changes[-1].why == "is no longer a voter"
 
 
 def test_a_leader_that_is_demoted_goes_too() -> None:

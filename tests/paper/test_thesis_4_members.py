@@ -125,7 +125,7 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
     refusal = raft.configurations.member_refusal
 
     assert refusal("b", PeerInfo(7)) is None
-    assert "forgotten its votes" in refusal("b", PeerInfo(8)).reason
+    assert "doesn't have the node's earlier votes" in refusal("b", PeerInfo(8)).reason
     assert refusal("b", PeerInfo(8, configuration=EntryId(1, 9))) is None, "added anew, as we have not heard yet"
 
 

@@ -231,7 +231,7 @@ def test_leases_are_switched_one_change_at_a_time() -> None:
     raft = leasing()
     raft.set_lease(0)
 
-    with pytest.raises(ChangePending, match="one change at a time"):
+    with pytest.raises(ChangePending, match="one membership change at a time"):
         raft.set_lease(LEASE_MS)
 
 

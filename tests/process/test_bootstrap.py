@@ -70,7 +70,7 @@ async def test_a_majority_on_new_directories_elects_nobody_and_gives_way_when_th
     for node in cluster.nodes.values():
         await asyncio.to_thread(node.kill)
 
-    assert all("n3 held entries of this cluster already" in each for each in said)
+    assert all("n3 already had entries of this cluster" in each for each in said)
     assert led == {None}
     assert [group["last_index"] for group in groups] == [1, 1]
 

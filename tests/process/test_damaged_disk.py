@@ -109,7 +109,7 @@ async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, 
     assert all(f"entry {index} of group 1" in finding.message for index, finding in zip(indexes, damage, strict=True))
     log = node.log_path.read_text()
     for index in indexes:
-        assert f"entry {index}, damaged here, came whole from " in log
+        assert f"received an intact copy of damaged entry {index} from " in log
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
@@ -245,6 +245,6 @@ async def test_a_damaged_snapshot_is_replaced_by_the_leaders(cluster_of, loaded)
     assert lost == []
     log = node.log_path.read_text()
     assert f"{path}: damaged at byte " in log
-    assert ": waiting for a leader's snapshot, not standing for election" in log
-    assert "the state, damaged here, came whole from " in log
+    assert ": waiting for a leader's snapshot, and starting no elections" in log
+    assert "received an intact copy of the damaged state from " in log
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)

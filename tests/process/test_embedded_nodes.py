@@ -31,7 +31,7 @@ class Place:
 
 async def wait_heard(node: Node) -> None:
     """Until a member of an earlier cluster has said that it holds entries."""
-    while "held entries of this cluster already" not in node.status()["founding"]:  # noqa: ASYNC110
+    while "already had entries of this cluster" not in node.status()["founding"]:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
 
 
@@ -58,7 +58,7 @@ async def test_a_node_with_a_history_of_its_own_is_not_taken_in(tmp_path: Path) 
     async with first.open() as db, stranger.open() as other:  # the second start: its term is later, and would win
         await other.put("hello", "2")
 
-        with pytest.raises(Refused, match="two clusters that were begun apart"):
+        with pytest.raises(Refused, match="separately bootstrapped clusters"):
             await db.add_node("n2", stranger.peer_address)
 
         assert await keys(db) == [b"old"]
@@ -99,7 +99,10 @@ async def test_a_list_of_peers_is_a_hint_after_the_first_start(
     async with first.open(peers={"n1": first.peer_address, "n2": other.peer_address}) as db:
         assert await keys(db) == [b"kept"]
 
-    assert "its peers are given as n1, n2, its directory knows n1 as members. Not members: n2. Add them" in caplog.text
+    assert (
+        "its peers are configured as n1, n2, but its data directory lists n1 as members. Not members: n2. Add them"
+        in caplog.text
+    )
 
 
 async def test_a_list_that_was_corrected_before_anybody_was_elected_counts(tmp_path: Path) -> None:

@@ -128,7 +128,7 @@ async def test_a_receiver_killed_in_the_middle_goes_on_with_what_it_has(cluster_
     node.start()
     await asyncio.to_thread(cluster.wait_caught_up, timeout=HUNG_SECONDS)
 
-    said = [line for line in node.log_path.read_text().splitlines() if "goes on with" in line]
+    said = [line for line in node.log_path.read_text().splitlines() if "resuming" in line]
     assert len(said) == 1, said
     kept = int(said[0].rpartition(": ")[2].split()[0])
     assert held - MEBIBYTE < kept <= held, f"{kept:,} of {held:,} bytes were not sent again"

@@ -41,7 +41,7 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
 
         for name in cluster.nodes:
             fill(cluster, name)
-        with pytest.raises(DiskFull, match=r"takes no writes: .* is full .*: make room on it.*reads go on"):
+        with pytest.raises(DiskFull, match=r"takes no writes: .* is full .*: free .*reads go on"):
             await write_until_answered(database)
         read = await database.get("before")
         shown = cluster.status(timeout=HUNG_SECONDS)
@@ -71,4 +71,4 @@ async def test_a_leader_whose_disk_is_full_lets_another_lead_and_comes_back_by_i
         assert follower_of != leader
         assert (await database.get("during/19")).value == b"2"
     assert cluster.nodes[leader].is_running
-    assert "until then it refuses writes" in cluster.nodes[leader].log_path.read_text()
+    assert "writes are refused until then" in cluster.nodes[leader].log_path.read_text()

@@ -41,9 +41,9 @@ async def test_a_run_says_each_change_of_state_once_and_no_key_or_value(cluster_
         assert set(roles.values()) == {1}, text
         assert [line["voters"] for line in members] == ["n1,n2,n3"]
         assert sum(count for message, count in said.items() if "is ready" in message) == 1
-        assert said["draining: others are to lead what this node leads"] == 1
+        assert said["draining: transferring leadership to other nodes"] == 1
         assert said["stopped; everything acknowledged is on disk"] == 1
-    assert "drained: it leads nothing any more" in cluster.nodes[leader].log_path.read_text()
+    assert "drained: it no longer leads any group" in cluster.nodes[leader].log_path.read_text()
 
 
 def test_a_single_node_speaks_of_no_others_when_it_stops(cluster_of):

@@ -143,7 +143,10 @@ def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(clus
     cluster.nodes[wiped].kill()
     shutil.rmtree(cluster.nodes[wiped].directory)
     cluster.nodes[wiped].start()
-    until("the wiped node is refused", lambda: "a directory made anew has forgotten" in log_of(cluster, wiped))
+    until(
+        "the wiped node is refused",
+        lambda: "a new directory doesn't have the node's earlier votes" in log_of(cluster, wiped),
+    )
 
     # With the other one gone too there is no majority: the wiped one must not make one.
     cluster.nodes[other].kill()
@@ -184,7 +187,7 @@ def test_sigterm_hands_over_before_the_leader_stops(cluster_of):
 
     following = [name for name in cluster.nodes if name != leader]
     until("another leads", lambda: cluster.leader() in following)
-    until("it says why", lambda: any("handed over" in log_of(cluster, name) for name in following))
+    until("it says why", lambda: any("transferred leadership" in log_of(cluster, name) for name in following))
     assert group_of(cluster, cluster.wait_leader())["term"] == term + 1
 
 
@@ -302,7 +305,7 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
         until("all are level", lambda: all(row["is_level"] for row in listed(cluster)))
         for _ in range(2):
             code, _, talk = aegis(*words)
-            assert (code, talk.count("bug of ours")) == (exit_codes.OK, 0), (words, talk)
+            assert (code, talk.count("internal error")) == (exit_codes.OK, 0), (words, talk)
 
     code, out, _ = aegis("node", "list", "-o", "json")
     answer = json.loads(out)
@@ -323,7 +326,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")
 
-    why = "refuses its connections: n4 knows formats up to 1, this group writes format 3: start n4 with"
+    why = "refuses its connections: n4 supports formats up to 1, but this group writes format 3: upgrade n4"
     assert code == exit_codes.ERROR
     assert why in talk
     assert why.replace("refuses its connections", "refuses connections from n4") in listed

@@ -83,7 +83,7 @@ def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
         cluster.start()
 
         assert ran.returncode == 1
-        assert "is of cluster 'elsewhere', this directory of cluster 'aegis': nothing was taken from it" in ran.stderr
+        assert "belongs to cluster 'elsewhere', but this directory to cluster 'aegis': it was not used" in ran.stderr
         assert ran.stderr.count("\n") == 1
         assert cluster.wait_leader() == "n1", "without the strange file it goes on"
 

@@ -55,10 +55,10 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     flags = {"cluster.node_id": "n2", "cluster.join": founder, "node.data": str(tmp_path / "n2"), "node.http": http}
     ports = {"node.listen": "127.0.0.1:0", "node.peer_listen": "127.0.0.1:0"}
     making = asyncio.ensure_future(make_node(aegis.load_config(flags=flags | ports, environment={})))
-    await until(lambda: "waits for the cluster" in caplog.text)
+    await until(lambda: "waiting for the cluster" in caplog.text)
     reader, writer = await asyncio.open_connection(*http.split(":"))
     writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
-    assert b"waits for the cluster" in await reader.read()
+    assert b"is waiting to join its cluster" in await reader.read()
     writer.close()
     assert not (tmp_path / "n2").exists()
 
@@ -70,7 +70,7 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
 
     assert (node.options.introduction.is_sharded, node.options.introduction.sharding) == (True, "")
     assert node.storage.identity.joins
-    assert checks["shards"] == "knows no shards yet"
+    assert checks["shards"] == "has not received the shard map yet"
 
 
 async def test_a_node_takes_the_shards_of_one_that_is_decommissioned(

@@ -36,7 +36,7 @@ def test_a_command_ends_when_its_time_is_over(words: list[str], code: int) -> No
     done = subprocess.run([sys.executable, "-c", AEGIS, *words], capture_output=True, text=True, timeout=HUNG_SECONDS)
 
     assert done.returncode == code
-    assert "no name server gave the address of n1.silent" in done.stdout + done.stderr
+    assert "the DNS lookup of n1.silent timed out" in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

@@ -126,9 +126,9 @@ def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
     assert b"certificate required" in answer_to(certs.none())
     assert b"certificate expired" in answer_to(certs.expired("node", "n2"))
     assert b"unknown ca" in answer_to(certs.foreign("node", "n2"))
-    assert b"that of node n3, not of 'n2'" in answer_to(certs.good("node", "n3"))
+    assert b"belongs to node n3, not to 'n2'" in answer_to(certs.good("node", "n3"))
     (certs.ca.parent / "n2.crt").unlink()
-    assert b"client n2, who can't speak as a node" in answer_to(certs.good("client", "n2"))
+    assert b"client n2, which is not a node" in answer_to(certs.good("client", "n2"))
     assert term_of(cluster) < HIGH_TERM
 
     (certs.ca.parent / "n2.crt").unlink()
@@ -303,7 +303,7 @@ def test_sighup_reloads_certificates_and_the_node_serves_on(alone):
     cluster, node, _ = alone
 
     os.kill(node.pid, signal.SIGHUP)
-    until(lambda: "loaded its certificates again" in node.log_path.read_text())
+    until(lambda: "reloaded its certificates" in node.log_path.read_text())
 
     assert term_of(cluster)
     assert node.terminate() == 0

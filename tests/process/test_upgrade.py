@@ -105,8 +105,8 @@ async def test_three_nodes_are_upgraded_one_by_one_under_load_and_there_is_no_wa
 
     print(f"seed {SEED}: {load.acknowledged} acknowledged")
     assert lost == []
-    assert f"writes format {FORMAT_HIGHEST}, this node may use formats up to {BEFORE}" in said
-    assert f"writes format {FORMAT_HIGHEST}, this node may use formats up to {BEFORE}" in said_joining
+    assert f"writes format {FORMAT_HIGHEST}, but this node supports formats only up to {BEFORE}" in said
+    assert f"writes format {FORMAT_HIGHEST}, but this node supports formats only up to {BEFORE}" in said_joining
     shown = await asyncio.to_thread(group_of, cluster.nodes["n3"])
     assert (shown["format"], shown["configuration_index"]) == (FORMAT_HIGHEST, index), "raised once"
     await asyncio.to_thread(cluster.wait_caught_up)

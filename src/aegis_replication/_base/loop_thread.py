@@ -67,12 +67,12 @@ class LoopThread:
         """Run `work` on the loop, and block the calling thread until it is done."""
         if threading.current_thread() is self._thread:
             work.close()
-            raise RuntimeError("this would wait for itself: call from another thread, or await the async API here")
+            raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
         if not self.is_alive:
             work.close()
             if os.getpid() != self._process:
                 raise belongs_to_parent(self._process)
-            raise Unavailable("its thread has ended: open it again")
+            raise Unavailable("the background thread has stopped: open or connect again")
         job = _Job(work)
         try:
             self._jobs.append(job)

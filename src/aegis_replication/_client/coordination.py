@@ -70,7 +70,9 @@ class CoordinationClient:
             raise InvalidArgument("a watch starts either with the initial keys or at a cursor: give initial or since")
         watched, positions = decode_cursor(since)
         if (has_range or key is not None) and span != watched:
-            raise InvalidArgument(f"the cursor belongs to a watch of other keys, from {watched[0]!r}: give the same")
+            raise InvalidArgument(
+                f"the cursor belongs to a watch of another range, starting at {watched[0]!r}: watch the same range"
+            )
         return Watch(connect, watched, since=positions)
 
     def mirror(self, prefix: Text, *, timeout: float | None = None) -> Mirror:
@@ -79,7 +81,7 @@ class CoordinationClient:
             async with db.mirror("cfg/") as config:
                 print(config.get("cfg/level"))
 
-        The mirror recovers from outages and from Compacted by itself. `timeout` is that of `watch`.
+        The mirror recovers from outages and from Compacted automatically. `timeout` is that of `watch`.
         """
         return Mirror(partial(self.watch, prefix=text_key(prefix), initial=True, timeout=timeout))
 
@@ -94,7 +96,7 @@ class CoordinationClient:
     async def touch(
         self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
-        """Let `key` expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
+        """Set `key` to expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 
         The key keeps its value and is detached from its lease. Watches see a put.
         """
@@ -127,7 +129,8 @@ class CoordinationClient:
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
-        The first use stores `slots`, and another number then raises InvalidArgument. Tokens rise for each slot.
+        The first use stores `slots`, and a different number then raises InvalidArgument. Fencing tokens increase
+        separately for each slot.
         """
         return self._lock(Recipe(text_key(root), text_key(name), whole("slots", slots)), name, b"", ttl, timeout)
 

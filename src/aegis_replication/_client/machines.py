@@ -91,6 +91,6 @@ class MachineProxy(Generic[M]):
 
 
 class InstanceProxy(MachineProxy[M]):
-    """The commands and queries of one instance as methods to await. `Client.instance` makes one."""
+    """A proxy with a method for each command and query of one instance. See `Client.instance`."""
 
     __slots__ = ()

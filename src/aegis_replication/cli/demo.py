@@ -73,39 +73,42 @@ def demo(
 ) -> int:
     """Run a local cluster in the foreground, or check its durability.
 
-    --check loads every named Unicode character through the cluster, kills the leader with SIGKILL at 40 %, starts it
-    again at 60 %, reads everything back, kills all nodes at once, starts them from their disks, reads everything again,
-    and compares the stopped nodes' copies on disk.
+    --check writes one key for every named Unicode character. It kills the leader with SIGKILL at 40% of the load,
+    restarts it at 60%, and reads all keys back. It then kills all nodes at once, restarts them, reads all keys again,
+    and compares the replicas on disk.
 
     Parameters
     ----------
     check
         Run the durability check and exit.
     nodes
-        How many nodes.
+        The number of nodes.
     shards
-        Spread the keys over this many shards.
+        The number of shards. Default: no sharding.
     strategy
-        With range, the cluster begins with one shard, and each splits when it holds more than 2 MiB.
+        How keys are assigned to shards. With range, the cluster starts with one shard, and a shard splits when it
+        exceeds 2 MiB.
     add
         With --shards and --check: the number of nodes that join under load and receive replicas.
     lose
-        With --shards and --check: this node is killed permanently, and its replicas are rebuilt.
+        With --shards and --check: the name of a node to kill permanently. Its replicas are rebuilt on other nodes.
     transport
         The transport between nodes and clients.
     store
-        Where the local nodes keep their keys and values. auto: as their directories do, memory for new ones.
+        Whether the nodes keep keys and values in memory or on disk. auto keeps the store of an existing data directory,
+        and uses memory for a new one.
     tls
         Require TLS, with generated certificates.
     etcd
-        Also serve the etcd v3 API: at port 2379, or at a free port if 2379 is taken or --port is given.
+        Also serve the etcd v3 API on port 2379. If that port is in use or --port is given, a free port is used.
     port
-        The first node's client port. Default: 7480, or the next free block. Each node takes three consecutive ports,
-        ten above those of the previous node.
+        The client port of the first node. Each node uses three consecutive ports, starting ten above those of the
+        previous node. Default: 7480, or the next free block.
     data
-        Where the nodes' directories are created and kept. Default: a temporary directory that is removed afterwards.
+        The parent directory for the nodes' data directories, which are kept on exit. Default: a temporary directory
+        that is removed on exit.
     loop
-        The nodes' event loop.
+        The event loop of the local nodes. auto uses uvloop if it is installed.
     """
     if check and data is not None and not is_empty(data):
         raise ConfigError(f"--data {data}: the check needs a fresh cluster: give a new or empty directory")
@@ -114,16 +117,16 @@ def demo(
     if strategy == "range":
         if shards not in (None, 1):
             raise ConfigError(
-                f"--shards {shards}: by range a cluster begins with one shard and splits: give --shards 1"
+                f"--shards {shards}: with --strategy range, a cluster starts with one shard: use --shards 1"
             )
         shards = 1
     if etcd:
         if check or shards is not None:
-            raise ConfigError("--etcd serves a running cluster without shards: leave out --check and --shards")
+            raise ConfigError("--etcd needs a running cluster without shards: omit --check and --shards")
         require_etcd_extra()
     changes = NodeChanges(add, lose)
     if changes != NodeChanges() and (shards is None or not check):
-        raise ConfigError("--add and --lose apply to the check of a sharded cluster: give --shards 16 --check too")
+        raise ConfigError("--add and --lose apply only to the check of a sharded cluster: add --shards 16 --check")
     changes.check(nodes)
     http = can_serve_http() and not check
     with (
@@ -240,7 +243,7 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     else:
         say("  browser  for a status page, install the http extra: pip install 'aegis-replication[http]'")
     say(f'  python   async with aegis.connect("{cluster.url}"{tls}) as db: await db.get("hello")')
-    say(f"try:  aegis demo kill {leader}   (your writes go on)          Ctrl-C stops{_removes(cluster)}")
+    say(f"try:  aegis demo kill {leader}   (writes continue)          Ctrl-C stops{_removes(cluster)}")
 
 
 def _removes(cluster: LocalProcesses) -> str:
@@ -296,4 +299,4 @@ def _failures(proof: Proof) -> Iterator[str]:
     if not proof.replicas_equal:
         yield "the copies differ"
     if proof.sharded and proof.sharded.under_replicated:
-        yield f"{proof.sharded.under_replicated} shards have too few copies"
+        yield f"{proof.sharded.under_replicated} shards are under-replicated"

@@ -183,7 +183,8 @@ def _failed(error: BaseException, debug: bool) -> int:
     if isinstance(error, AegisError | OSError | UnicodeError):
         return _say(f"aegis: {error}", exit_codes.exit_code_of(error), *getattr(error, "__notes__", ()))
     return _say(
-        f"aegis: this is a bug of ours ({type(error).__name__}: {error}); --debug shows where",
+        f"aegis: internal error ({type(error).__name__}: {error}); run with --debug for a traceback, and report it as "
+        "a bug",
         exit_codes.exit_code_of(error),
     )
 

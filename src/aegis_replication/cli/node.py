@@ -291,7 +291,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         reason = failed.result()
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
             await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
-        what = "" if isinstance(reason, EXPECTED_FAILURES) else "a bug of ours, "
+        what = "" if isinstance(reason, EXPECTED_FAILURES) else "internal error, "
         tell(node.id, f"stopped after a failure ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
         return exit_codes.ERROR
     failed.cancel()

@@ -60,50 +60,50 @@ def verify(
 ) -> int:
     """Start local nodes, inject faults under client load, heal the cluster, and check the results for consistency.
 
-    The exit code is 0 only if the check passes and all nodes catch up. An undecided check exits with 1.
+    The exit code is 0 only if the check passes and all nodes catch up. If the check is inconclusive, the exit code is
+    1.
 
     Parameters
     ----------
     local
         The number of local nodes to start.
     shards
-        Divide the keys among this many shards.
+        The number of shards. Default: no sharding.
     workload
-        What the clients do: register = get, put, cas and increment on few keys; bank = transactions that move money
-        between accounts, or add all of them up; append = transactions and snapshots over lists that are stored as
-        ranges of keys; crdt = a counter and a set as objects, at changing nodes; watch = writes that three watchers
-        must each see once and in order; lock = fenced writes under locks, elections and semaphores. Watchers and lock
-        holders are processes, which the faults kill and pause hit too.
+        The client workload. register: get, put, cas and increment on a few keys. bank: transactions that transfer money
+        between accounts or sum all accounts. append: transactions and snapshot reads on lists stored as key ranges.
+        crdt: updates of a counter and a set on varying nodes.
     seconds
-        The duration of the workload.
+        The duration of the workload in seconds.
     faults
-        The faults to inject, separated by commas, or all, or none.
-        Processes: kill (SIGKILL and restart, of one or all), absence (killed for a good part of the run), pause
-        (SIGSTOP for 1 to 20 election timeouts), few-files (no file or connection more can be opened), flood (ten times
-        what a leader may take). Links: partition (held, reset, one-way and flapping), slow-link. Disks: slow-disk,
-        stalled-disk (flushes of 2 to 6 s), full-disk, unreadable-disk, wiped-disk. Clocks: clock (the wall clock's
-        jumps and rates), drift (that of deadlines, with leases on). Members: members (replaced, added, removed).
+        The faults to inject: a comma-separated list, all, or none. Process faults: kill (SIGKILL and restart of one
+        node or all nodes), absence (a node stays down for much of the run), pause (SIGSTOP for 1 to 20 election
+        timeouts), few-files (file descriptors are exhausted), flood (ten times the load that a leader accepts). Network
+        faults: partition (stalled, reset, one-way and flapping links), slow-link. Disk faults: slow-disk, stalled-disk
+        (flushes take 2 to 6 s), full-disk, unreadable-disk, wiped-disk. Clock faults: clock (the wall clock jumps and
+        changes rate), drift (the monotonic clock drifts, with lease reads on). Membership faults: members (nodes are
+        replaced, added and removed).
     seed
         The random seed for faults and requests.
     clients
         The number of clients. Each sends one request at a time.
     keys
-        How many registers (5 if not given), accounts (20), lists (8), watched keys (12), or locks (3).
+        The number of registers, accounts or lists. Default: 5 registers, 20 accounts or 8 lists.
     history
-        Write all requests and answers to this file, as JSON lines.
+        Write all requests and responses to this file, as JSON Lines.
     check
-        Check the history in this file; nothing is started.
+        Check the history in this file instead of starting nodes.
     transport
         The transport between nodes and clients.
     store
-        Where the local nodes keep their keys and values.
+        Whether the local nodes keep keys and values in memory or on disk.
     loop
-        The nodes' event loop.
+        The event loop of the local nodes. auto uses uvloop if it is installed.
     data
-        Where the nodes' directories and logs are created and kept. Default: a temporary directory that is removed
-        afterwards.
+        The parent directory for the nodes' data directories and logs, which are kept on exit. Default: a temporary
+        directory that is removed on exit.
     quiet
-        Don't print each fault.
+        Don't print the faults as they are injected.
     """
     if check is not None:
         return _check(check, format.output)
@@ -122,7 +122,7 @@ def verify(
     )
     if history is not None:
         if workload != "register":
-            raise InvalidArgument(f"--history {history}: only the workload register keeps one")
+            raise InvalidArgument(f"--history {history}: only the register workload records a history")
         _check_writable(history)
     with _directory(data) as directory:
         report, recorded = run(run_verify(plan, directory, _ignore if quiet else say), "auto")

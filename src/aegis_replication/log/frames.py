@@ -1,6 +1,6 @@
-"""Entries of the replicated log, and their frames: the bytes that are the same on every wire and in every log.
+"""Entries of the replicated log, and their frames: the encoding that is used both on the wire and on disk.
 
-A frame is a header, a checksum of header and payload, and the payload, which this module doesn't look into.
+A frame consists of a header, a checksum of header and payload, and the payload, which is opaque to this module.
 """
 
 from enum import IntEnum
@@ -15,9 +15,11 @@ from aegis_replication.errors import IncompatibleVersion, ProtocolError
 
 FORMAT_LOWEST = 1
 FORMAT_HIGHEST = 3
-"""The formats that this program reads and writes. A frame names its own, and with it the rules by which its commands
-are applied (2: the results that sessions remember are bounded by bytes). A leader writes the one that its group's
-configuration names, so that all replicas turn to a new one at the same entry.
+"""The entry formats that this release reads and writes.
+
+Each frame states its format, which determines how its commands are applied (from format 2, the results cached in
+sessions are limited by size). A leader writes the format that its group's configuration specifies, so all replicas
+switch to a new format at the same entry.
 """
 
 FORMAT_COORDINATION = 3
@@ -25,7 +27,7 @@ FORMAT_COORDINATION = 3
 
 
 def check_format(format: int, whose: str) -> None:
-    """Raise IncompatibleVersion if this program doesn't know `format`, in which `whose` entries are written."""
+    """Raise IncompatibleVersion if this release doesn't support `format`. `whose` names the writer in the message."""
     if format > FORMAT_HIGHEST:
         raise IncompatibleVersion(
             f"{whose} writes format {format}, but this release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}: upgrade "
@@ -49,7 +51,7 @@ class Kind(IntEnum):
 
 
 class EntryId(NamedTuple):
-    """An entry's identity: two logs that hold the same id are equal up to there. By term, then index (§5.4.1)."""
+    """The id of an entry, ordered by term and then index (§5.4.1). Two logs with the same id are equal up to it."""
 
     term: Term
     index: LogIndex  # type: ignore[assignment]  # an entry's index, not tuple.index
@@ -64,7 +66,7 @@ NOTHING = EntryId(0, 0)
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One position of the log: one batch of commands, or a configuration. It is made once, by a leader."""
+    """One log entry: a batch of commands, or a configuration. A leader creates it, and it never changes."""
 
     term: Term
     index: LogIndex
@@ -75,7 +77,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def id(self) -> EntryId:
-        """Term and index."""
+        """The term and index of the entry."""
         return EntryId(self.term, self.index)
 
     @property
@@ -100,7 +102,7 @@ def make_entry(
     stamp: int = 0,
     format: int = FORMAT_LOWEST,
 ) -> Entry:
-    """Make a new entry with its frame: header, checksum of header and payload, payload."""
+    """Create an entry with its frame: header, checksum of header and payload, and payload."""
     fields = _FIELDS.pack(format, kind, 0, group, term, index, stamp, count, len(payload))
     frame = b"".join((fields, _CHECKSUM.pack(crc32(payload, crc32(fields))), payload))
     return Entry(term, index, kind, count, stamp, frame)
@@ -126,9 +128,10 @@ def read_frame_header(data: bytes | memoryview, offset: int = 0) -> FrameHeader:
 
 
 def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
-    """Return the entry of a whole frame, its checksum verified once.
+    """Decode a complete frame, verify its checksum, and return its entry.
 
-    Raises ProtocolError for a frame that is cut, damaged or of another group, IncompatibleVersion for a newer format.
+    Raises ProtocolError if the frame is truncated, damaged or from another group, and IncompatibleVersion for a newer
+    format.
     """
     found_bytes = len(frame) - FRAME_HEADER_BYTES
     if found_bytes < 0:

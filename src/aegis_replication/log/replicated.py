@@ -12,10 +12,9 @@ from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTH
 
 
 class ReplicatedLog:
-    """The tail of one group's log since its last snapshot, and how much of it is durable here and committed.
+    """The in-memory log of one group since its last snapshot, with its durable index and commit index.
 
-    It has no access to a disk: `take_unwritten` hands out what is to be written, and `on_written` says that it is
-    durable.
+    The log does no I/O: `take_unwritten` returns the entries to write, and `on_written` records that they are durable.
     """
 
     __slots__ = (
@@ -43,7 +42,7 @@ class ReplicatedLog:
         base_stamp: int = 0,
         damaged: Iterable[LogIndex] = (),
     ) -> None:
-        """Hold what the disk holds: `entries`, which follow `base`. Of those in `damaged` it has the header only."""
+        """Create the log from the recovered `entries`, which follow `base`. Entries in `damaged` have only a header."""
         self.group = group
         # Id and stamp of the entry before the first one held. Only rise.
         self.base = base
@@ -73,29 +72,29 @@ class ReplicatedLog:
 
     @property
     def last(self) -> EntryId:
-        """Id of the last entry; the base, when none is held."""
+        """The id of the last entry; that of the base if the log is empty."""
         return self._entries[-1].id if self._entries else self.base
 
     @property
     def last_stamp(self) -> int:
-        """Stamp of the last entry; the base's, when none is held."""
+        """The timestamp of the last entry; that of the base if the log is empty."""
         return self._entries[-1].stamp if self._entries else self.base_stamp
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of entry `index`; None where this log no longer or not yet knows it."""
+        """Return the term of entry `index`; None if it was compacted or doesn't exist yet."""
         if self.first <= index <= self.last_index:
             return self._entries[index - self.first].term
         return self.base.term if index == self.base.index else None
 
     def stamp_at(self, index: LogIndex) -> int:
-        """The stamp of entry `index`, which must be held or be the base."""
+        """Return the timestamp of entry `index`, which must be in the log or be its base."""
         return self.base_stamp if index == self.base.index else self.get(index).stamp
 
     def get(self, index: LogIndex) -> Entry:
-        """Entry `index`, which must be held."""
+        """Return entry `index`, which must be in the log."""
         assert self.first <= index <= self.last_index, f"entry {index} is not in [{self.first}, {self.last_index}]"
         return self._entries[index - self.first]
 
@@ -106,22 +105,22 @@ class ReplicatedLog:
 
     @property
     def held_bytes(self) -> int:
-        """The size of all entries held."""
+        """The total size of the entries in the log."""
         return self._ends[-1] - self._ends[0]
 
     @property
     def uncommitted_bytes(self) -> int:
-        """The size of the tail that isn't known to be on a majority."""
+        """The total size of the entries after the commit index."""
         return self.bytes_between(self.committed, self.last_index)
 
     def slice(self, first: LogIndex, after: LogIndex) -> list[Entry]:
-        """The entries of [first, after), all of which must be held."""
+        """Return the entries in [first, after), all of which must be in the log."""
         assert self.first <= first, f"[{first}, {after}) starts before {self.first}"
         assert after <= self.last_index + 1, f"[{first}, {after}) ends after {self.last_index}"
         return self._entries[first - self.first : after - self.first]
 
     def since(self, first: LogIndex, *, bytes_max: int, commands_max: int = 2**63) -> list[Entry]:
-        """Entries from `first` on, within both limits, but at least one when there is one."""
+        """Return the entries starting at `first`, within both limits, but at least one if any exists."""
         if first == self.last_index:
             return self._entries[-1:]
         chosen: list[Entry] = []
@@ -136,13 +135,13 @@ class ReplicatedLog:
         return chosen
 
     def matches(self, previous: EntryId) -> bool:
-        """Whether this log contains `previous`. Compacted entries are committed, so they always match (§5.3)."""
+        """Return whether this log contains `previous`. Compacted entries are committed, so they always match (§5.3)."""
         return previous.index <= self.base.index or self.term_at(previous.index) == previous.term
 
     def last_at_most(self, index: LogIndex, term: Term) -> EntryId:
-        """The last entry at or before `index` whose term is at most `term`: where two logs can meet, found per term.
+        """Return the last entry at or before `index` whose term is at most `term`, to find where two logs match.
 
-        Never below the base, which every leader of a later term holds.
+        The result is never below the base, which every leader of a later term has.
         """
         after = min(max(index - self.base.index, 0), len(self._entries))
         position = bisect_right(self._entries, term, hi=after, key=attrgetter("term"))
@@ -153,7 +152,7 @@ class ReplicatedLog:
     def append_new(
         self, term: Term, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0, format: int = FORMAT_LOWEST
     ) -> Entry:
-        """Append a leader's own new entry; its stamp is past every earlier one (§5.3)."""
+        """Append a leader's own new entry, whose timestamp must be later than all earlier ones (§5.3)."""
         stamp = max(stamp, self.last_stamp + 1)
         entry = make_entry(
             self.group, term, self.last_index + 1, kind, payload, count=count, stamp=stamp, format=format
@@ -162,9 +161,10 @@ class ReplicatedLog:
         return entry
 
     def adopt(self, previous: EntryId, entries: Sequence[Entry]) -> LogIndex:
-        """Take a leader's `entries` that follow `previous` (which matches) and return the last index now verified.
+        """Append a leader's `entries` after the matching entry `previous`, and return the last verified index.
 
-        Only a real conflict (same index, other term) cuts the log; a short, old or repeated append cuts nothing (§5.3).
+        Only a conflict (same index, different term) truncates the log. A short, old or repeated append never does
+        (§5.3).
         """
         expected = previous.index + 1
         for entry in entries:
@@ -199,7 +199,7 @@ class ReplicatedLog:
             write[1] = min(write[1], first - 1)
 
     def commit_to(self, index: LogIndex) -> bool:
-        """Raise the commit index to `index`, bounded by what is held; says whether it rose (§5.3: it never falls)."""
+        """Advance the commit index to `index`, at most to the last entry, and return whether it advanced (§5.3)."""
         if index > self.last_index:
             index = self.last_index
         if index <= self.committed:
@@ -211,13 +211,13 @@ class ReplicatedLog:
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether there is anything to write that wasn't handed out yet."""
+        """Whether there are entries that `take_unwritten` has not returned yet."""
         return self._handed < self.last_index or (
             bool(self.damage.stages) and Stage.ARRIVED in self.damage.stages.values()
         )
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
-        """Hand out the new entries that are to be written, as part of write `number` of this group."""
+        """Return the new entries to write, as part of write `number` of this group."""
         entries = tuple(self._entries[self._handed - self.base.index :])
         self._handed = self.last_index
         self._in_flight.append([number, self._handed])
@@ -240,7 +240,7 @@ class ReplicatedLog:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this disk lacks the payload of any entry held."""
+        """Whether the payload of any entry is missing on this disk."""
         return bool(self.damage.stages)
 
     def missing(self) -> list[EntryId]:
@@ -248,11 +248,11 @@ class ReplicatedLog:
         return [self.get(index).id for index in self.damage.in_stage(Stage.MISSING)]
 
     def last_damaged(self, index: LogIndex) -> LogIndex:
-        """The last damaged entry up to `index`; 0 when there is none."""
+        """Return the index of the last damaged entry up to `index`, or 0 if there is none."""
         return max((damaged for damaged in self.damage.stages if damaged <= index), default=0)
 
     def has_whole(self, entry: EntryId) -> bool:
-        """Whether `entry` is held, and its payload too."""
+        """Return whether `entry` is in the log with an intact payload."""
         is_held = self.first <= entry.index <= self.last_index and self.term_at(entry.index) == entry.term
         return is_held and self.damage.stages.get(entry.index) is not Stage.MISSING
 
@@ -271,7 +271,7 @@ class ReplicatedLog:
         return True
 
     def take_repairs(self, number: int) -> tuple[Entry, ...]:
-        """Hand out the damaged entries that have come whole, as part of write `number` of this group."""
+        """Return the repaired entries to write, as part of write `number` of this group."""
         return tuple(self.get(index) for index in self.damage.start_write(number))
 
     def _forget_damage(self) -> None:
@@ -283,7 +283,7 @@ class ReplicatedLog:
     # --- shrinking ---
 
     def compact(self, index: LogIndex) -> None:
-        """Forget the entries up to and including `index`: a snapshot holds them."""
+        """Discard the entries up to and including `index`, which a snapshot covers."""
         assert index <= self.committed, f"would forget uncommitted entry {index} (committed {self.committed})"
         gone = index - self.base.index
         if gone <= 0:

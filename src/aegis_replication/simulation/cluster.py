@@ -50,7 +50,8 @@ CALM_CONFIG = RaftConfig(snapshot_threshold=200, trailing_entries=20)
 class Cluster:
     """A cluster of the nodes "a", "b", "c", ... with a simulated network, and a simulated disk for each node.
 
-    The nodes start at once. All times are virtual milliseconds. The same arguments and calls always give the same run.
+    The nodes start immediately. All times are virtual milliseconds. The same arguments and calls always give the same
+    run.
     """
 
     _watch_type: type[InvariantChecker] = InvariantChecker
@@ -171,7 +172,7 @@ class Cluster:
 
     @property
     def nodes(self) -> list[NodeId]:
-        """The names of all nodes, without those that are retired."""
+        """The names of all nodes that are not retired."""
         return [node for node, host in self.hosts.items() if not host.is_retired]
 
     @property
@@ -196,7 +197,7 @@ class Cluster:
         if name is None:
             name = next(letter for letter in "abcdefghijklmnopqrstuvwxyz" if letter not in self.hosts)
         if name in self.hosts:
-            raise InvalidArgument(f"there is a node {name!r} already: give another name")
+            raise InvalidArgument(f"node {name!r} already exists: give another name")
         host = self._make_host(name, is_founder=False)
         for client in self.clients.values():
             client.nodes.append(name)
@@ -235,7 +236,7 @@ class Cluster:
             client.nodes = self.nodes
 
     def add_operator(self, group: GroupId | None = None) -> Operator:
-        """Add an operator, who can ask for changes of the members of `group`, or else of the home group."""
+        """Add an operator that can request membership changes of `group`, by default the home group."""
         group = min(self._groups) if group is None else group
         index = 900 + len(self.operators)
         operator = self.operators[index] = Operator(index, group, self.clock, lambda: self.nodes, self._send)
@@ -325,7 +326,7 @@ class Cluster:
         self.trace.note("network", f"is cut from {source} to {target}")
 
     def heal(self) -> None:
-        """Restore all links, and make them quick and reliable."""
+        """Restore all links, and make them fast and reliable."""
         self.network.heal()
         self.network.weather = CALM
         self.trace.note("network", "is healed")
@@ -446,7 +447,7 @@ class Cluster:
         return bool(self.ask(Ask(self.group_of(name), swap, ((name, ("cas", text, expected)),)))[0])
 
     def delete(self, key: str | bytes) -> bool:
-        """Remove `key`, and return whether it was there."""
+        """Remove `key`, and return whether it existed."""
         name = ask.text_key(key)
         return bool(self.ask(Ask(self.group_of(name), ask.Delete(name), ((name, ("delete",)),))))
 
@@ -508,9 +509,9 @@ class Cluster:
                 self.start(name)
 
     def check(self) -> None:
-        """Check what can only be checked at the end: that all states are equal, and that the history is linearizable.
+        """Run the final checks: that all replicas have the same state, and that the history is linearizable.
 
-        Call `recover` first, and let clients stop before that.
+        Stop the clients and call `recover` first.
         """
         self.wait_until(
             lambda: all(hold_the_same(self.hosts, group) for group in self.watch.groups),

@@ -32,7 +32,7 @@ class Recording(msgspec.Struct, frozen=True):
 
 
 def save_recording(path: str | Path, report: Report) -> Recording:
-    """Write the first failure of `report` to a file (JSON) that `replay` plays again."""
+    """Write the first failure of `report` to a JSON file for `replay`."""
     if not report.failures:
         raise InvalidArgument("nothing failed: there is no run to record")
     first = report.failures[0]
@@ -60,13 +60,15 @@ def load_recording(path: str | Path) -> Recording:
         head = msgspec.json.decode(raw)
         if isinstance(head, dict) and head.get("format", RECORDING_FORMAT) != RECORDING_FORMAT:
             raise IncompatibleVersion(
-                f"{path}: a recording of format {head['format']}; this program knows {RECORDING_FORMAT}"
+                f"{path}: a recording of format {head['format']}; this release supports {RECORDING_FORMAT}"
             )
         return msgspec.json.decode(raw, type=Recording)
     except OSError as error:
-        raise InvalidArgument(f"{path}: {error.strerror}: give a file that `aegis simulate` wrote") from None
+        raise InvalidArgument(f"{path}: {error.strerror}: give a file written by `aegis simulate --record`") from None
     except UNDECODABLE as error:
-        raise InvalidArgument(f"{path}: not a recording ({error}): give a file that `aegis simulate` wrote") from None
+        raise InvalidArgument(
+            f"{path}: not a recording ({error}): give a file written by `aegis simulate --record`"
+        ) from None
 
 
 def replay(recording: Recording, *, last: int = 200, on_line: Callable[[str], Any] | None = None) -> Violation | None:

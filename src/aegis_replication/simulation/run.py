@@ -109,8 +109,8 @@ def _compared(seed: int, first: Report, second: Report) -> Report:
     if first.trace_digest == second.trace_digest:
         return first
     detail = (
-        f"two processes come to different results: a result or the state of {first.machine} depends on the order of a "
-        "set or on hash() (use sorted()), on the machine's time zone (use UTC), or on something else that differs "
+        f"two processes produced different results: a result or the state of {first.machine} depends on the order of "
+        "a set or on hash() (use sorted()), on the machine's time zone (use UTC), or on something else that differs "
         "between processes, such as os.getpid()"
     )
     violation = Violation(seed, "equal in every process", detail, first.events, first.simulated_seconds * 1000.0, ())
@@ -134,7 +134,7 @@ def _reports(
                     yield seed, msgspec.msgpack.decode(packed, type=Report)
         except BrokenProcessPool:
             raise AegisError(
-                "a worker process was killed while it played seeds (out of memory?): try again, with fewer workers"
+                "a worker process was killed while it ran seeds (out of memory?): try again, with fewer workers"
             ) from None
         finally:
             for future in playing:  # a pool that is collected before its thread wakes up doesn't cancel them

@@ -43,14 +43,14 @@ class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Item(_Result, frozen=True):
-    """A value and the version of the write that put it there."""
+    """A value and the version of the write that set it."""
 
     value: bytes
     version: int
 
 
 class KeyValue(_Result, frozen=True):
-    """One row of a range."""
+    """A key with its value and version."""
 
     key: bytes
     value: bytes
@@ -72,7 +72,7 @@ class KeyPage(_Result, frozen=True):
 
 
 class Swap(_Result, frozen=True):
-    """Whether the comparison held, and the key's version now (0: it is absent)."""
+    """The result of a compare-and-set: whether the comparison held, and the key's current version (0: absent)."""
 
     succeeded: bool
     version: int
@@ -82,9 +82,9 @@ class Swap(_Result, frozen=True):
 
 
 class BatchResult(_Result, frozen=True):
-    """The `results` of all operations; or none, and the position of the condition or operation that `failed`.
+    """The `results` of a batch's operations, or the position of the condition or operation that `failed`.
 
-    Positions count from 0, conditions first.
+    Positions start at 0, and conditions come before operations.
     """
 
     succeeded: bool
@@ -104,7 +104,7 @@ class Summary(_Result, frozen=True):
 
 
 class MachineStats(_Result, frozen=True):
-    """How many keys there are, and the machine's revision, which rises with each command that writes."""
+    """The number of keys, and the machine's revision, which increases with each command that writes."""
 
     keys: int
     revision: int
@@ -148,7 +148,7 @@ class Delete(Message, frozen=True, tag=2):
 
 
 class Take(Message, frozen=True, tag=3):
-    """Remove `key`. Result: the Item that was there, or None."""
+    """Remove `key`. Result: its previous Item, or None."""
 
     key: bytes
 
@@ -359,7 +359,7 @@ class Priority(Message, frozen=True, tag=52):
 
 
 class Condition(StrictArray, frozen=True):
-    """What `key` must hold for a batch to be applied. `expect` and `expect_version` are those of CompareAndSet."""
+    """A precondition of a batch on `key`. `expect` and `expect_version` are those of CompareAndSet."""
 
     key: bytes
     expect: bytes | None = None
@@ -465,7 +465,7 @@ def _validate_expiry(lease: int, ttl_ms: int) -> None:
 def _validate_comparison(condition: CompareAndSet | CompareAndStore | Condition) -> None:
     """Raise InvalidCommand if a comparison expects nothing, or a negative version."""
     if condition.expect is None and condition.expect_version is None:
-        raise InvalidCommand("a comparison without anything to compare: give expect or expect_version (0: absent)")
+        raise InvalidCommand("nothing to compare with: give expect or expect_version (0: absent)")
     if condition.expect_version is not None and condition.expect_version < 0:
         raise InvalidCommand(f"expect_version = {condition.expect_version}: versions begin at 1, 0 means absent")
 
@@ -505,7 +505,7 @@ class GetMany(Message, frozen=True, tag=34):
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the number of keys."""
         if len(self.keys) > KEYS_PER_REPLY_MAX:
-            raise InvalidCommand(f"{len(self.keys):,} keys at once: ask for at most {KEYS_PER_REPLY_MAX:,}")
+            raise InvalidCommand(f"{len(self.keys):,} keys in one request: the limit is {KEYS_PER_REPLY_MAX:,}")
 
 
 class Range(Message, frozen=True, tag=35):
@@ -602,7 +602,7 @@ Query: TypeAlias = Get | GetMany | Range | ReverseRange | Summarize | Keys | Cou
 def _validate_page_size(limit: int) -> None:
     """Raise InvalidCommand if the `limit` of a query is out of bounds."""
     if not 1 <= limit <= KEYS_PER_REPLY_MAX:
-        raise InvalidCommand(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and go on with the cursor")
+        raise InvalidCommand(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and continue with the cursor")
 
 
 # --- bytes ----------------------------------------------------------------------------------------------------------
@@ -645,7 +645,7 @@ def decode_result(asked: type[Message], body: bytes) -> Any:
 
 
 def join_commands(commands: Sequence[bytes]) -> bytes:
-    """Return the payload of one entry: an array of the commands' bytes as they came."""
+    """Return the payload of one entry: an array of the commands' unmodified bytes."""
     return b"".join((_ARRAY_OF_MANY, len(commands).to_bytes(4, "big"), *commands))
 
 
@@ -666,7 +666,7 @@ def encoded_text(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"{text!r} is no text that UTF-8 could hold ({error.reason}): give bytes") from None
+        raise InvalidArgument(f"{text!r} can't be encoded as UTF-8 ({error.reason}): give bytes") from None
 
 
 def text_key(key: bytes | str) -> bytes:

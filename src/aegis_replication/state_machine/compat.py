@@ -40,10 +40,10 @@ class CommandType(Enum):
 
 _OFFERED = frozenset(list(CommandType)[:5])
 _INSTEAD = {
-    "Sql": "no SQL is carried out here: derive a StateMachine whose @command methods do what the statements did",
-    "Doc": "there are no documents here: store them as values under their ids (Command.set)",
-    "Gra": "there is no graph here: derive a StateMachine that keeps nodes and edges",
-    "Tra": "a transaction isn't begun by a command of the log: use commands.Batch, which is all or nothing",
+    "Sql": "SQL is not supported: derive a StateMachine whose @command methods replace the statements",
+    "Doc": "documents are not supported: store them as values under their ids (Command.set)",
+    "Gra": "graphs are not supported: derive a StateMachine that keeps nodes and edges",
+    "Tra": "a log command can't begin a transaction: use commands.Batch, which is atomic",
     "Cus": "derive a StateMachine: each @command method is a command of your own, with typed arguments",
 }
 
@@ -194,4 +194,4 @@ class CommandResult(msgspec.Struct, frozen=True):
 
 def _refuse(command_type: CommandType) -> NoReturn:
     """Raise InvalidCommand, which says what to use in place of this kind of command."""
-    raise InvalidCommand(f"{command_type.value} is not offered: {_INSTEAD[command_type.value[:3]]}")
+    raise InvalidCommand(f"{command_type.value} is not supported: {_INSTEAD[command_type.value[:3]]}")

@@ -24,7 +24,7 @@ def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
     """
     entries = list(_entries(commands))
     if len(entries) < 12:
-        raise AssertionError(f"{len(commands)} commands are too few to tell: give two dozen or more")
+        raise AssertionError(f"{len(commands)} commands are too few for the check: give 24 or more")
     for check in (_begins_empty, _goes_on, _forgets_whole_entries, _freezes_a_moment, _restores, _stands_where_synced):
         check(make, entries)
 
@@ -55,7 +55,7 @@ def _entries(commands: Sequence[Any]) -> Iterator[Entry]:
 def _must(holds: bool, what: str) -> None:
     """Raise AssertionError with the sentence `what` of the contract unless it holds."""
     if not holds:
-        raise AssertionError(f"not as DurableCommandMachine says: {what}")
+        raise AssertionError(f"the DurableCommandMachine contract is violated: {what}")
 
 
 def _applied(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
@@ -69,8 +69,8 @@ def _applied(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
 def _begins_empty(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a new state is empty."""
     machine = _Machine(make("begins"))
-    _must(machine.found == NOTHING, f"a new state stands at (0, 0), not at {tuple(machine.found)}")
-    _must(machine.session_count == 0, "a new state holds no sessions")
+    _must(machine.found == NOTHING, f"a new state must be at (0, 0), not at {tuple(machine.found)}")
+    _must(machine.session_count == 0, "a new state must hold no sessions")
     machine.close()
 
 
@@ -83,23 +83,23 @@ def _goes_on(make: Make, entries: Sequence[Entry]) -> None:
         results = restarted.apply(entry)
         _must(
             results == expected,
-            f"closed and opened, entry {entry.index} is answered {results!r:.200}, otherwise {expected!r:.200}",
+            f"after reopening, entry {entry.index} returned {results!r:.200} instead of {expected!r:.200}",
         )
         again = restarted.apply(_same_commands(entry))
         _must(
             [result for result in again if not isinstance(result, Failure)]
             == [result for result in expected if not isinstance(result, Failure)],
-            f"the commands of entry {entry.index}, sent again by their client, are answered as the first time",
+            f"the commands of entry {entry.index}, when retried by their client, must return their first results",
         )
         restarted.close()
         position = _Machine(make("restarted"))
         _must(
             position.found == EntryId(_TERM, entry.index + 1),
-            f"after entry {entry.index + 1} the state stands there, not at {tuple(position.found)}",
+            f"after entry {entry.index + 1} the state must be at that entry, not at {tuple(position.found)}",
         )
         steady.apply(_same_commands(entry))
         _must(
-            position.digest() == steady.digest(), f"closed and opened, the state after entry {entry.index} is another"
+            position.digest() == steady.digest(), f"after reopening, the state after entry {entry.index} is different"
         )
         position.close()
     steady.close()
@@ -125,9 +125,9 @@ def _forgets_whole_entries(make: Make, entries: Sequence[Entry]) -> None:
     machine = _Machine(make("cut short"))
     _must(
         machine.found.index == entries[middle - 1].index,
-        f"an entry without `commit` doesn't move the position, to {machine.found.index}",
+        f"an entry without `commit` must not move the position, but moved it to {machine.found.index}",
     )
-    _must(machine.digest() == before, "an entry without `commit` leaves no effects behind")
+    _must(machine.digest() == before, "an entry without `commit` must leave no effects behind")
     machine.close()
 
 
@@ -141,8 +141,8 @@ def _freezes_a_moment(make: Make, entries: Sequence[Entry]) -> None:
     for entry in entries[half:]:
         machine.apply(entry)
     taken += list(copy)
-    _must(taken == expected, "a frozen copy shows the state as it was when `freeze` was called")
-    _must(list(machine.freeze()) != expected, "the commands given change the state")
+    _must(taken == expected, "a frozen copy must show the state as it was when `freeze` was called")
+    _must(list(machine.freeze()) != expected, "the given commands must change the state")
     machine.close()
 
 
@@ -165,16 +165,18 @@ def _restores(make: Make, entries: Sequence[Entry]) -> None:
     except OSError:
         pass
     else:
-        raise AssertionError("not as DurableCommandMachine says: a copy that can't be read raises what reading raised")
+        raise AssertionError(
+            "the DurableCommandMachine contract is violated: restoring an unreadable copy must raise the read error"
+        )
     target.close()
     target = _Machine(make("target"))
-    _must(target.digest() == before, "a copy that can't be read leaves the state as it was")
+    _must(target.digest() == before, "a copy that can't be read must leave the state as it was")
     target.restore_at(iter(pieces), position)
-    _must(target.digest() == digest, "a restored state is the one that was frozen")
+    _must(target.digest() == digest, "a restored state must equal the one that was frozen")
     target.close()
     target = _Machine(make("target"))
-    _must(target.found == position, f"a restored state stands at {tuple(position)}, not at {tuple(target.found)}")
-    _must(target.digest() == digest, "a restored state is there when it is opened anew, sessions too")
+    _must(target.found == position, f"a restored state must be at {tuple(position)}, not at {tuple(target.found)}")
+    _must(target.digest() == digest, "a restored state, including its sessions, must survive reopening")
     target.close()
 
 
@@ -183,8 +185,8 @@ def _stands_where_synced(make: Make, entries: Sequence[Entry]) -> None:
     machine = _applied(make, "synced", entries[:4])
     digest, position = machine.digest(), EntryId(_TERM + 1, entries[3].index + 5)
     machine.sync(position)
-    _must(machine.digest() == digest, "`sync` changes nothing but the position")
+    _must(machine.digest() == digest, "`sync` must change nothing but the position")
     machine.close()
     machine = _Machine(make("synced"))
-    _must(machine.found == position, f"`sync` keeps its position, {tuple(position)}, not {tuple(machine.found)}")
+    _must(machine.found == position, f"`sync` must persist its position, {tuple(position)}, not {tuple(machine.found)}")
     machine.close()

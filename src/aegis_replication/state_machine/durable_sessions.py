@@ -108,7 +108,7 @@ class DurableSessionMachine(SessionMachine):
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Refuse to restore a state without its position: see `restore_at`."""
-        raise AssertionError("a state on a disk of its own comes with a position: restore_at")
+        raise AssertionError("a state with its own storage must be restored with a position: use restore_at")
 
     def close(self) -> None:
         """Close the storage of the wrapped machine."""

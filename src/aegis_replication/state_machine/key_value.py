@@ -565,12 +565,13 @@ class KeyValueMachine:
         head = _HEAD_DECODER.decode(encoded_head)
         if head.kind != self.kind:
             raise WrongIdentity(
-                f"a snapshot of a {head.kind!r} machine, for a {self.kind!r}: start this node with the former"
+                f"a snapshot of a {head.kind!r} machine can't be restored into a {self.kind!r}: start this node with "
+                "the original machine"
             )
         if head.format_version not in (FORMAT_VERSION, FORMAT_TRACKED):
             raise IncompatibleVersion(
-                f"a key-value snapshot of format {head.format_version}: "
-                f"this program knows {FORMAT_VERSION} and {FORMAT_TRACKED}"
+                f"a key-value snapshot of format {head.format_version}: this release supports {FORMAT_VERSION} and "
+                f"{FORMAT_TRACKED}"
             )
         tracked, now_ms = None, 0
         decode: Callable[[bytes], list[Any]] = _ROWS_DECODER.decode

@@ -442,11 +442,12 @@ class SessionMachine:
             head = _HEAD_DECODER.decode(next(stream, b""))
             if head.kind != self.inner.kind:
                 raise WrongIdentity(
-                    f"a snapshot of a {head.kind!r} machine, for a {self.inner.kind!r}: start this node with the former"
+                    f"a snapshot of a {head.kind!r} machine can't be restored into a {self.inner.kind!r}: start this "
+                    "node with the original machine"
                 )
             if head.format_version != FORMAT_VERSION:
                 raise IncompatibleVersion(
-                    f"a session table of format {head.format_version}: this program knows {FORMAT_VERSION}"
+                    f"a session table of format {head.format_version}: this release supports {FORMAT_VERSION}"
                 )
             sessions: OrderedDict[SessionId, _Session] = OrderedDict()
             for _ in range(head.pieces):

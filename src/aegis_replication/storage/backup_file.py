@@ -54,9 +54,7 @@ class BackupWriter:
         """Raises StorageError if `path` is not a regular file or a link to one, or exists without `overwrite`."""
         target = resolve_output(path, StorageError) if files is None else path
         if os.path.exists(path) and not overwrite:
-            raise StorageError(
-                f"{path} exists already: name another file, or ask for it to be overwritten (--force, overwrite=True)"
-            )
+            raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
         self.path, self._aside = target, f"{target}.part"
         self._files = files or RealFiles()
         self._handle = -1
@@ -74,7 +72,7 @@ class BackupWriter:
         try:
             self._handle = self._files.open(self._aside, "create")
         except OSError as error:
-            raise StorageError(f"{self._aside}: {error.strerror}: name a file that can be written") from None
+            raise StorageError(f"{self._aside}: {error.strerror}: give a writable path") from None
         self._offset = self._synced = 0
         self.append(_pack_description(self._head) + (_LENGTH.pack(head.snapshot_bytes) if is_prefixed else b""))
 
@@ -136,7 +134,7 @@ class BackupWriter:
         except FileNotFoundError:
             pass
         except OSError as error:
-            raise StorageError(f"{self._aside}: {error.strerror}: name a file that can be written") from None
+            raise StorageError(f"{self._aside}: {error.strerror}: give a writable path") from None
 
 
 def _pack_description(head: BackupHead) -> bytes:
@@ -175,12 +173,12 @@ class BackupReader:
                 files.close(handle)
                 raise
         except OSError as error:
-            raise StorageError(f"{path}: {error.strerror}: name a backup made by `aegis backup`") from None
+            raise StorageError(f"{path}: {error.strerror}: give a backup file written by `aegis backup`") from None
         self._files, self._handle = files, handle
         try:
             self.head, self._start = self._read_head(fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD.size))
             if (size := files.size(handle)) != self.size:
-                what = "it is cut off there" if size < self.size else "it has trailing data"
+                what = "the end of the file" if size < self.size else "it has trailing data"
                 raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
             self.parts = self._find_parts()
         except BaseException:
@@ -217,11 +215,11 @@ class BackupReader:
         head = fixed + rest[: size + CHECKSUM.size]
         if len(head) != _HEAD.size + size + CHECKSUM.size or not is_sealed(head):
             found = f"checksum {crc32(fixed + rest[:size]):08x}"
-            raise CorruptBackup(self.path, 0, "a head with a right checksum", found)
+            raise CorruptBackup(self.path, 0, "a header with a valid checksum", found)
         if version > BACKUP_FORMAT_VERSION:
             raise IncompatibleVersion(
-                f"{self.path} is a backup of format {version}, this program knows 1 to {BACKUP_FORMAT_VERSION}: "
-                "restore it with a later one"
+                f"{self.path} is a backup of format {version}, but this release supports 1 to "
+                f"{BACKUP_FORMAT_VERSION}: restore it with a newer release"
             )
         try:
             return msgspec.json.decode(rest[:size], type=BackupHead), len(head)
@@ -301,4 +299,4 @@ def is_backup(path: str | os.PathLike[str]) -> bool:
 def refuse_stream(path: str | os.PathLike[str]) -> None:
     """Raise StorageError if `path` is a pipe, socket or device. Backups and snapshots are read with random access."""
     if os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path)):
-        raise StorageError(f"{path} is a pipe, socket or device: save its content to a regular file, and name that")
+        raise StorageError(f"{path} is a pipe, socket or device: copy it to a regular file, and use that")

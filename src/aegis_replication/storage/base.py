@@ -41,7 +41,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         return self.format_version == FORMAT_SHARDED or self.was_sharded
 
     def with_objects(self) -> "Identity":
-        """Return the identity in the format that may hold objects. A program that would overlook them refuses it."""
+        """Return the identity in the format that may hold objects, which releases without objects refuse to open."""
         return msgspec.structs.replace(self, format_version=FORMAT_OBJECTS, was_sharded=self.is_sharded)
 
     @property
@@ -54,10 +54,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.first_incarnation) and incarnations.get(self.node, self.incarnation) != self.incarnation
 
     def renewed(self, incarnation: int) -> "Identity":
-        """Return the identity with a new incarnation, so that former peers take the node for another one.
+        """Return the identity with a new incarnation, so that former peers treat the node as a different one.
 
-        The log keeps the first incarnation. A program that doesn't know that field would take the log for another
-        directory's. So the format rises, and such a program refuses the directory.
+        The log keeps the first incarnation. A release that doesn't know that field would attribute the log to another
+        directory, so the format is raised to make such a release refuse the directory.
         """
         return msgspec.structs.replace(
             self,
@@ -105,7 +105,7 @@ class SnapshotWriter(Protocol):
         """Make the published snapshot the group's newest. Returns files for `SnapshotStore.remove`."""
 
     def finish(self) -> int:
-        """`publish`, `enter` and `SnapshotStore.remove` in one call. Returns the size in bytes."""
+        """Call `publish`, `enter` and `SnapshotStore.remove`, and return the size in bytes."""
 
     def abort(self) -> None:
         """Remove what was written."""
@@ -129,25 +129,26 @@ class SnapshotReceiver(Protocol):
     """Receives snapshots that a leader sends, chunk by chunk, at most one of each group at a time."""
 
     def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
-        """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
+        """Write a chunk of the file that a leader sends, and return the offset of the next chunk to request.
 
-        The bytes are verified as they come. A gap, a repetition or damaged bytes change nothing that was good before:
-        the offset says where to continue. It is 0 for a snapshot that isn't the one in progress, and `total_bytes` when
-        all of the file is there and good: `keep` comes next. Raises WrongIdentity for a snapshot of another cluster or
-        group, and DiskFull when there is no space for it. After an error, here or in a flush, nothing of it is left.
+        The bytes are verified as they arrive. A gap, a duplicate or a damaged chunk doesn't affect the data received
+        earlier: the offset says where to continue. The offset is 0 if the snapshot isn't the one in progress, and
+        `total_bytes` once the file is complete and verified; call `keep` next. Raises WrongIdentity for a snapshot of
+        another cluster or group, and DiskFull if there is no space. After an error, here or in a flush, the partial
+        file is removed.
         """
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
         """Return whether an earlier process left a partial file of this snapshot that is not yet in use."""
 
     def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
-        """`reopen` and `verify_reopened` in one call."""
+        """Call `reopen` and `verify_reopened`."""
 
     def reopen(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> None:
         """Open the part that `can_resume` has found. `verify_reopened` comes next."""
 
     def verify_reopened(self, group: GroupId) -> int:
-        """Read the reopened part, keep what is good up to the first damage, and return the size of that.
+        """Verify the reopened part, keep the bytes before the first damage, and return their size.
 
         May be called in another thread, while nothing is received for the group.
         """
@@ -162,10 +163,10 @@ class SnapshotReceiver(Protocol):
         """
 
     def keep(self, group: GroupId) -> None:
-        """`publish`, `enter` and `SnapshotStore.remove` in one call."""
+        """Call `publish`, `enter` and `SnapshotStore.remove`."""
 
     def publish(self, group: GroupId) -> None:
-        """Flush the whole snapshot and name it, durably. May be called in another thread; `enter` comes next."""
+        """Flush the complete snapshot and durably rename it. May be called in another thread; call `enter` next."""
 
     def enter(self, group: GroupId) -> Sequence[str]:
         """Make the snapshot that `publish` has named the group's newest. Returns files for `SnapshotStore.remove`."""
@@ -178,7 +179,7 @@ class SnapshotStore(Protocol):
         """Begin a snapshot of this node's state. Raises DiskFailed."""
 
     def newest(self, group: GroupId) -> SnapshotMeta | None:
-        """Return the meta of the group's newest complete snapshot; None if there is none. Its pieces may be damaged."""
+        """Return the metadata of the group's newest complete snapshot, or None. Its pieces have not been verified."""
 
     def pieces(self, group: GroupId, snapshot: EntryId) -> Iterable[bytes]:
         """Return the machine's pieces of a snapshot, in order. Reading a damaged one raises CorruptRecord."""
@@ -194,13 +195,13 @@ class SnapshotStore(Protocol):
 
     @property
     def receiver(self) -> SnapshotReceiver:
-        """Receives the snapshots that leaders send."""
+        """The receiver of the snapshots that leaders send."""
 
     def remove(self, paths: Iterable[str]) -> None:
         """Delete files that a newer snapshot has replaced. May be called in another thread."""
 
     def drop(self, group: GroupId) -> None:
-        """`forget` and `delete_all` in one call."""
+        """Call `forget` and `delete_all`."""
 
     def forget(self, group: GroupId) -> None:
         """Stop using the snapshots of a group that has left this node. None of them may be being written."""
@@ -218,13 +219,13 @@ class Storage(Protocol):
 
     @property
     def snapshots(self) -> SnapshotStore:
-        """The snapshots beside the log."""
+        """The snapshot store of this node."""
 
     @property
     def room_bytes(self) -> int | None:
-        """How many bytes of entries may still be written while the disk is full; None if it isn't full.
+        """The number of bytes of entries that may still be written while the disk is full; None if it isn't full.
 
-        Votes and writes that free space find some in the reserve. `maintain` checks whether there is space again.
+        Votes, and writes that free space, can use the reserve. `maintain` checks whether space is available again.
         """
 
     @property
@@ -232,10 +233,10 @@ class Storage(Protocol):
         """The log's flush policy. The host reports the duration of each flush to it."""
 
     def recover(self) -> dict[GroupId, RecoveredGroup]:
-        """Read what was written before, and return it for each group. Must be called once, before the first write.
+        """Read the stored state and return it for each group. Must be called once, before the first write.
 
-        A shard that is gone is returned once more if its snapshots weren't dropped. Raises CorruptRecord for damage
-        that nobody else can repair. Then nothing is changed.
+        A removed shard is returned again if its snapshots weren't dropped. If there is damage that peers can't repair,
+        raises CorruptRecord and changes nothing.
         """
 
     @property
@@ -243,27 +244,27 @@ class Storage(Protocol):
         """Messages about the repairs made by `recover`, and about harmless damage."""
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
-        """Append all `writes`. With `durable` one flush makes them, and everything before them, durable on return.
+        """Append all `writes`. With `durable`, one flush makes them and all earlier writes durable on return.
 
-        Raises DiskFailed. After that nothing may be written or acknowledged. Raises DiskFull if there is no space.
-        Nothing is lost then, and the same call has to succeed before any other write.
+        Raises DiskFailed, after which nothing may be written or acknowledged. Raises DiskFull if there is no space; no
+        data is lost, and the same call must succeed before any other write.
         """
 
     def flush(self) -> None:
-        """Make everything durable that was written so far. Raises what `write` raises."""
+        """Make all earlier writes durable. Raises the same errors as `write`."""
 
     def begin_flush(self) -> tuple[Sequence[int], int]:
-        """Begin a flush that somebody else does, such as the helper process. Raises DiskFailed.
+        """Begin a flush that another thread or process performs. Raises DiskFailed.
 
-        Returns the file descriptors to flush, which makes durable all that was written so far, and the position to pass
-        to `end_flush` afterwards. There are no descriptors if all is durable already.
+        Returns the file descriptors to flush, which makes all earlier writes durable, and the position to pass to
+        `end_flush` afterwards. If all writes are already durable, there are no descriptors.
         """
 
     def end_flush(self, position: int) -> None:
-        """Note that the flush begun with `position` has succeeded. If it failed, `fail` is called instead."""
+        """Record that the flush begun with `position` has succeeded. If it failed, call `fail` instead."""
 
     def fail(self, why: str) -> DiskFailed:
-        """Refuse every call from now on, and return the error to raise. For a flush that failed elsewhere."""
+        """Record that a flush failed elsewhere: refuse all later calls, and return the error to raise."""
 
     def mark(self, *, durable: bool = True) -> None:
         """Write a mark record, which shows that the batch before it was flushed. Call it when the log is quiet.
@@ -283,4 +284,4 @@ class Storage(Protocol):
         """Return the disk statistics for the node's status."""
 
     def close(self) -> None:
-        """Close all files, and let others open the directory."""
+        """Close all files and unlock the directory."""

@@ -90,16 +90,18 @@ class DirectoryStorage:
                     _make_directories(files, root)
                 lock = take_lock(files, root)
             except NotADirectoryError:
-                raise StorageError(f"{root} is a file, or lies below one: check the path, name a directory") from None
+                raise StorageError(
+                    f"{root} is a file, or has a file as a parent: give the path of a directory"
+                ) from None
             except FileNotFoundError:
                 raise StorageError(
-                    f"{root}: there is no such directory, or it is a link to none: mount its volume, or name another"
+                    f"{root}: no such directory, or a broken symbolic link: mount its volume, or use another directory"
                 ) from None
         try:
             with storage_errors(root):
                 if identity is not None and read_identity(files, root) is None:
                     _create(files, root, identity, segment_bytes)
-                    log.info("node=%s: made a new data directory: %s", identity.node, root)
+                    log.info("node=%s: created a new data directory: %s", identity.node, root)
                 found = known_identity(files, root)
                 if identity is not None:
                     check_identity(root, found, identity)
@@ -302,11 +304,11 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     process = holder.partition(" ")[0] or "unknown"
     if holder == own:
         raise DirectoryInUse(
-            f"{root} is in use by process {process}, which is this one: use what has opened it here, or stop that one "
-            "first"
+            f"{root} is in use by process {process}, which is this process: use the node that has already opened it, "
+            "or stop that node first"
         )
     raise DirectoryInUse(
-        f"{root} is in use by process {process}: stop that one first, or give this node another directory"
+        f"{root} is in use by process {process}: stop that process first, or give this node another directory"
     )
 
 
@@ -347,8 +349,8 @@ def _create(
     segments = SegmentFiles(files, log, identity, segment_bytes)
     if files.list(snapshots) or not segments.remove_unused():
         raise StorageError(
-            f"{root} holds a log or snapshots, but no identity: put its file '{IDENTITY_NAME}' back, or name another "
-            "directory"
+            f"{root} holds a log or snapshots, but no identity file: restore its file '{IDENTITY_NAME}', or use "
+            "another directory"
         )
     create_log(segments)
     fill(FileSnapshots(files, snapshots, cluster=identity.cluster))
@@ -422,7 +424,8 @@ def read_identity(files: Files, root: str) -> Identity | None:
         version = int(fields["format_version"])
         if version > FORMAT_VERSION:
             raise IncompatibleVersion(
-                f"{root} has format {version}, this program knows 1 to {FORMAT_VERSION}: start a later program on it"
+                f"{root} has format {version}, but this release supports 1 to {FORMAT_VERSION}: open it with a newer "
+                "release"
             )
         incarnation, joins = int(fields["incarnation"], 16), bool(fields.get("joins", False))
         first = int(fields.get("first_incarnation", "0"), 16)
@@ -438,7 +441,7 @@ def known_identity(files: Files, root: str) -> Identity:
     """Return the directory's identity. Raises StorageError if it has no identity, and what `read_identity` raises."""
     found = read_identity(files, root)
     if found is None:
-        raise StorageError(f"{root} holds no identity: it isn't the data directory of a node")
+        raise StorageError(f"{root} has no identity file: it isn't the data directory of a node")
     return found
 
 
@@ -447,6 +450,6 @@ def check_identity(root: str, found: Identity, wanted: Identity) -> None:
     if (found.cluster, found.node) != (wanted.cluster, wanted.node):
         raise WrongIdentity(
             f"{root} belongs to node {found.node} of cluster {found.cluster}, not to node {wanted.node} of cluster "
-            f"{wanted.cluster}: name the right directory, or start it as node {found.node} of cluster {found.cluster}. "
+            f"{wanted.cluster}: use the right directory, or start it as node {found.node} of cluster {found.cluster}. "
             "Neither name can be changed later"
         )

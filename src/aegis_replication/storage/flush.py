@@ -109,7 +109,7 @@ class HelperProcess:
         try:
             socket.send_fds(self._channel, [flush_helper.REQUEST.pack(self._number)], descriptors)
         except OSError as error:
-            raise FlushHelperError(f"can't be asked ({error})") from error
+            raise FlushHelperError(f"can't be reached ({error})") from error
         self._waiting.append(self._number)
         return self._number
 
@@ -126,7 +126,7 @@ class HelperProcess:
             except OSError:
                 data = b""
             if not data and len(self._received) < flush_helper.ANSWER.size:
-                raise FlushHelperError("has ended")
+                raise FlushHelperError("has exited")
             if not data:
                 break
             self._received += data
@@ -135,7 +135,7 @@ class HelperProcess:
         answers = list(flush_helper.ANSWER.iter_unpack(self._received[:whole]))
         self._received = self._received[whole:]
         if [number for number, _ in answers] != self._waiting[: len(answers)]:
-            raise FlushHelperError("answered what it was not asked")
+            raise FlushHelperError("sent an unexpected reply")
         del self._waiting[: len(answers)]
         if answers and not self.has_answered:
             self.has_answered = True
@@ -257,7 +257,9 @@ class Flusher:
         if not python:
             self._try_at = float("inf")
             node = self._storage.identity.node
-            log.warning("node=%s: flushing stays inline: there is no Python to start a flush helper with", node)
+            log.warning(
+                "node=%s: flushing stays inline: no Python interpreter is available to start a flush helper", node
+            )
             return
         try:
             self._helper = HelperProcess(python)
@@ -269,7 +271,7 @@ class Flusher:
 
     def _on_no_answer(self) -> None:
         """Give up a helper process whose first answer has not come in time."""
-        self._give_up_helper(f"gave no answer in {_ANSWER_SECONDS:.0f} s")
+        self._give_up_helper(f"didn't respond within {_ANSWER_SECONDS:.0f} s")
 
     def _on_readable(self) -> None:
         """Read the helper's answers, and end the flush that they are for."""
@@ -298,7 +300,7 @@ class Flusher:
     def _give_up_helper(self, problem: str) -> None:
         """End the helper because of `problem`, and flush inline until another one has answered."""
         log.warning(
-            "node=%s: the flush helper (process beside the node) %s: flushing inline; another is started in %.0f s",
+            "node=%s: the flush helper process %s: flushing inline; another is started in %.0f s",
             self._storage.identity.node,
             problem,
             self._pause_seconds,

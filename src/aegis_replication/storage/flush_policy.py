@@ -91,7 +91,7 @@ class FlushPolicy:
         self._over = self._since_change = 0
         if mode == "aside":
             return f"the disk is slow ({why}): a helper process flushes the log from now on"
-        return f"the disk is quick again ({why}): the node flushes the log itself from now on"
+        return f"the disk is fast again ({why}): the node flushes the log itself from now on"
 
     @property
     def in_use(self) -> FlushMode:

@@ -160,17 +160,20 @@ class Inspection:
             for index, position in records.damaged.items()
         }
         for each in (*self._segments.damage.values(), *chain.damage):
-            severity, what = DAMAGE, "what was there is known, and put back at the next start"
+            severity, what = DAMAGE, "the original bytes are known, and are restored at the next start"
             if not each.is_whole:
-                severity, what = HEALED, "the entry stands whole further on, or isn't needed any more"
+                severity, what = (
+                    HEALED,
+                    "an intact copy of the entry follows later in the log, or the entry is no longer needed",
+                )
             if (entry := lost.get((each.path, each.offset))) is not None:
                 group, index = entry
                 snapshot = whole.get(group)
                 if snapshot is not None and index <= snapshot.index:
-                    what = f"entry {index} of group {group} isn't needed: the snapshot up to {snapshot.id} is whole"
+                    what = f"entry {index} of group {group} isn't needed: the snapshot up to {snapshot.id} is intact"
                 else:
                     severity = DAMAGE
-                    what = f"entry {index} of group {group} is known and not whole: the node asks the other members"
+                    what = f"entry {index} of group {group} is damaged: the node fetches it from the other members"
             findings.append(
                 Finding(severity, each.path, each.offset, f"expected {each.expected}, found {each.found}; {what}")
             )
@@ -229,7 +232,7 @@ class Inspection:
             for group, records in sorted(replayed.groups.items()):
                 for index, position in sorted(records.damaged.items()):
                     path, offset = self._segments.path_of(segment_of(position)), offset_of(position)
-                    raise CorruptRecord(path, offset, f"entry {index} of group {group}, whole", "a damaged payload")
+                    raise CorruptRecord(path, offset, f"entry {index} of group {group}, intact", "a damaged payload")
                 found[group] = records.as_group()
                 found[group].snapshot = snapshot = newest.get(group)
                 if records.base.index > (snapshot.index if snapshot is not None else 0):

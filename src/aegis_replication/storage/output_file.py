@@ -24,11 +24,11 @@ def resolve_output(path: str | os.PathLike[str], error: type[AegisError] = Inval
     except FileNotFoundError:
         mode = stat.S_IFREG
     except OSError as failure:
-        raise error(f"{path}: {failure.strerror}: name a file that can be written") from None
+        raise error(f"{path}: {failure.strerror}: give a writable path") from None
     if stat.S_ISDIR(mode) or not os.path.basename(path):
-        raise error(f"{path} is a directory: name a file")
+        raise error(f"{path} is a directory: give the path of a file")
     if not stat.S_ISREG(mode) or os.path.abspath(path).startswith(_DESCRIPTORS):
-        raise error(f"{path} is a pipe, socket or device: name a regular file")
+        raise error(f"{path} is a pipe, socket or device: give a regular file")
     return os.path.realpath(path)
 
 

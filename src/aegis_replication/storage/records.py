@@ -288,7 +288,7 @@ def decode_body(type_: int, body: bytes) -> Entry | Body | None:
         try:
             return decoder.decode(body)
         except UNDECODABLE as error:
-            raise IncompatibleVersion(f"a record of type {type_} that this program can't read: {error}") from None
+            raise IncompatibleVersion(f"a record of type {type_} that this release can't read: {error}") from None
     if type_ in (RecordType.MARK, RecordType.END):
         return None
-    raise IncompatibleVersion(f"a record of type {type_}: this program knows 1 to {max(RecordType)}")
+    raise IncompatibleVersion(f"a record of type {type_}: this release supports 1 to {max(RecordType)}")

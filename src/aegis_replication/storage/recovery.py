@@ -343,7 +343,7 @@ def replay(chain: Chain, path_of: Callable[[int], str]) -> Replay:
         except ProtocolError as error:
             raise CorruptRecord(path, offset, "an entry", str(error)) from None
         except IncompatibleVersion as error:
-            raise IncompatibleVersion(f"{path} at byte {offset}: {error}: start a later program on it") from None
+            raise IncompatibleVersion(f"{path} at byte {offset}: {error}: open it with a newer release") from None
         found.apply(record, value)
     witness = proof_of_flush(chain.end, chain.leftovers)
     if witness is not None:

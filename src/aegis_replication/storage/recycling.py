@@ -252,8 +252,8 @@ class Recycler:
                 wal.segments.path_of(oldest), offset_of(position), f"entry {index} of group {group}", str(error)
             )
             raise wal.fail(
-                f"{damage.what}, found when the segment was to be used again: start this node again, and the entry is "
-                "repaired from the others"
+                f"{damage.what}, found while recycling the segment: restart this node to repair the entry from its "
+                "peers"
             ) from error
         assert entry.index == index, f"entry {entry.index} stands where {index} was written"
         wal.live.move_entry(records, index, *wal.append_record(RecordType.FRAME, frame, frame_checksum(frame), CARRIED))

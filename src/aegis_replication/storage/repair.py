@@ -63,7 +63,7 @@ def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
                 files.sync(handle)
             finally:
                 files.close(handle)
-            notes.append(f"{each.path}: put right at byte {each.offset}: expected {each.expected}, found {each.found}")
+            notes.append(f"{each.path}: repaired at byte {each.offset}: expected {each.expected}, found {each.found}")
     return notes
 
 

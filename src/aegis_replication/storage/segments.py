@@ -78,12 +78,13 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
     after = _FIELDS.size + name_bytes
     checksum = crc32(data[:after])
     if after + _CHECKSUM.size > _HEADER_BYTES or checksum != _CHECKSUM.unpack_from(data, after)[0]:
-        raise CorruptRecord(path, 0, "a segment header with a right checksum", f"checksum {checksum:08x}")
+        raise CorruptRecord(path, 0, "a segment header with a valid checksum", f"checksum {checksum:08x}")
     if any(data[after + _CHECKSUM.size :]):
         raise CorruptRecord(path, after + _CHECKSUM.size, "zero bytes after the segment's header", "others")
     if version > FORMAT_VERSION:
         raise IncompatibleVersion(
-            f"{path} has format {version}, this program knows 1 to {FORMAT_VERSION}: start a later program on it"
+            f"{path} has format {version}, but this release supports 1 to {FORMAT_VERSION}: open it with a newer "
+            "release"
         )
     try:
         cluster, node = msgspec.msgpack.decode(data[_FIELDS.size : after], type=tuple[str, str])
@@ -206,8 +207,9 @@ class SegmentFiles:
             ):
                 raise WrongIdentity(
                     f"{path} belongs to node {owner.node} of cluster {owner.cluster} (incarnation "
-                    f"{owner.incarnation:016x}), its directory to node {self.identity.node} of {self.identity.cluster} "
-                    f"({self.identity.log_incarnation:016x}): put back the directory's own files"
+                    f"{owner.incarnation:016x}), its directory to node {self.identity.node} of "
+                    f"{self.identity.cluster} ({self.identity.log_incarnation:016x}): restore the directory's own "
+                    "files"
                 )
             if id_ != segment:
                 raise CorruptRecord(path, 0, f"the header of segment {segment}", f"that of segment {id_}")

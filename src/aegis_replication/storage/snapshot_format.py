@@ -95,11 +95,10 @@ def check_owner(where: str, *, group: GroupId, cluster: str, found_group: GroupI
     """Raise WrongIdentity if a snapshot is of another group or cluster. "" as a cluster's name matches any."""
     if found_group != group:
         raise WrongIdentity(
-            f"{where} holds group {found_group}, not group {group}: nothing was taken from it; put the file that "
-            "belongs there in its place"
+            f"{where} holds group {found_group}, not group {group}: it was not used; replace it with the correct file"
         )
     if cluster and found_cluster and found_cluster != cluster:
         raise WrongIdentity(
-            f"{where} is of cluster {found_cluster!r}, this directory of cluster {cluster!r}: nothing was taken from "
-            "it; put the file that belongs there in its place, or restore it as a backup"
+            f"{where} belongs to cluster {found_cluster!r}, but this directory to cluster {cluster!r}: it was not "
+            "used; replace it with the correct file, or restore it as a backup"
         )

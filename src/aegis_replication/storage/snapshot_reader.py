@@ -53,12 +53,13 @@ class SnapshotReader:
         head = fixed + rest
         if len(head) != HEAD.size + meta_bytes + CHECKSUM.size or not is_sealed(head):
             found = f"checksum {crc32(head[: -CHECKSUM.size]):08x}"
-            raise CorruptRecord(self.path, 0, "a head with a right checksum", found)
+            raise CorruptRecord(self.path, 0, "a header with a valid checksum", found)
         self.is_checkpoint = version == FORMAT_CHECKPOINT
         highest = FORMAT_CHECKPOINT if self._owns_file else FORMAT_VERSION  # a backup holds no checkpoints
         if version > highest:
             raise IncompatibleVersion(
-                f"{self.path} has format {version}, this program knows 1 to {highest}: start a later program"
+                f"{self.path} has format {version}, but this release supports 1 to {highest}: open it with a newer "
+                "release"
             )
         try:
             return group, *unpack_meta(rest[: -CHECKSUM.size]), head
@@ -70,7 +71,7 @@ class SnapshotReader:
         start = self.size - TRAILER_BYTES
         data = self._read(TRAILER_BYTES, start) if start >= len(self._head) else b""
         if len(data) < TRAILER_BYTES or not is_sealed(data):
-            raise CorruptRecord(self.path, max(start, 0), "a trailer with a right checksum", f"{len(data)} bytes, none")
+            raise CorruptRecord(self.path, max(start, 0), "a trailer with a valid checksum", f"{len(data)} bytes, none")
         _, _, count, piece_bytes, whole = TRAILER.unpack_from(data)
         if len(self._head) + count * PIECE.size + piece_bytes != start:
             raise CorruptRecord(self.path, start, f"{count} pieces of {piece_bytes} bytes", f"{self.size} bytes in all")

@@ -214,7 +214,7 @@ class FileSnapshotReceiver:
             what = f"{coming.file.path if coming else self._path}: the leader's snapshot can't be stored: {error}"
             self._give_up(group)
             if is_full(error):
-                raise DiskFull(f"{what}. Free space on this disk: then the leader sends it again") from error
+                raise DiskFull(f"{what}. Free space on this disk; the leader then sends it again") from error
             raise DiskFailed(what) from error
         except WrongIdentity:
             self._give_up(group)

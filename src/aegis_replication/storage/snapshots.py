@@ -269,7 +269,7 @@ class FileSnapshots:
                 reader.close()
         except FileNotFoundError:
             if group in self._newest:
-                raise StorageError(f"{path}: no such snapshot: a newer one has taken its place") from None
+                raise StorageError(f"{path}: no such snapshot: a newer one has replaced it") from None
             raise CorruptRecord(path, 0, f"the snapshot that the log of group {group} needs", "no such file") from None
         except CorruptRecord:
             self._note_damage(group, snapshot)

@@ -61,7 +61,7 @@ class CoordinationClient:
             with db.mirror("cfg/") as config:
                 print(config.get("cfg/level"))
 
-        The mirror recovers from outages and from Compacted by itself. `timeout` is that of `watch`.
+        The mirror recovers from outages and from Compacted automatically. `timeout` is that of `watch`.
         """
         return Mirror.around(self._inner.mirror(prefix, timeout=timeout), self._thread)
 
@@ -75,7 +75,7 @@ class CoordinationClient:
     def touch(
         self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
-        """Let `key` expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
+        """Set `key` to expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 
         The key keeps its value and is detached from its lease. Watches see a put.
         """
@@ -108,7 +108,8 @@ class CoordinationClient:
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
-        The first use stores `slots`, and another number then raises InvalidArgument. Tokens rise for each slot.
+        The first use stores `slots`, and a different number then raises InvalidArgument. Fencing tokens increase
+        separately for each slot.
         """
         return Lock.around(self._inner.semaphore(name, slots, ttl=ttl, timeout=timeout, root=root), self._thread)
 

@@ -44,7 +44,7 @@ _HEAD_BYTES: Final = REQUEST_START.size
 _SMALLEST: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
 _NIL: Final = msgspec.msgpack.encode(None)
 _TOO_MUCH: Final = msgspec.msgpack.encode(
-    "more replies wait on this connection than it may have: read them, then send this request again"
+    "too many unread replies on this connection: read them, then send this request again"
 )
 _TOLD_BYTES_MAX: Final = 256  # a reply no longer than this sentence is sent in any case
 
@@ -206,7 +206,7 @@ class AcceptedClient(WatchedProtocol):
             self._stalled_seconds = 0 if queued < self._queued_bytes else self._stalled_seconds + 1
             self._queued_bytes = queued
             if self._stalled_seconds >= limits.stalled:
-                self._abort("stalled", f"takes no replies for {limits.stalled} s")
+                self._abort("stalled", f"has not read its replies for {limits.stalled} s")
         elif self._rest and not self._is_read_paused:
             self._packet_seconds += 1
             if self._packet_seconds >= limits.packet:
@@ -299,7 +299,7 @@ class AcceptedClient(WatchedProtocol):
                 detail = (error.what, error.size, error.limit, error.unit)
                 self.transport.write(encode_reply(request, LIMIT_EXCEEDED, msgspec.msgpack.encode(detail)))
             return error
-        return ProtocolError(f"a packet of kind {kind} with {size} bytes is no request")
+        return ProtocolError(f"a packet of kind {kind} with {size} bytes is not a request")
 
     def _shake_hands(self) -> bool:
         """Answer the handshake once it is complete. Returns whether requests may follow."""

@@ -191,7 +191,7 @@ class AcceptedPeer(WatchedProtocol):
             elif kind == ALIVE:
                 self._answer_alive()
             else:
-                raise ProtocolError(f"packet kind {kind} is not one that peers send")
+                raise ProtocolError(f"packet kind {kind} is not valid between peers")
 
     def _shake_hands(self, data: bytes) -> bool:
         """Answer the handshake once it is complete. Returns whether packets may follow."""
@@ -204,7 +204,7 @@ class AcceptedPeer(WatchedProtocol):
             reason := port.credentials.peer_refusal(hello.node, self.certified, is_encrypted=encrypted)
         ):
             if encrypted and hello.role == "client":
-                reason = "this is a node's port for peers: clients have a port of their own"
+                reason = "this is a node's port for peers: clients use a separate port"
             port.on_stranger(f"refused {self.remote}: {reason}")
             self.transport.write(encode_refusal(anonymous(port.own), Refusal(REFUSED_FOR_GOOD, reason)))
             self.close()
@@ -222,15 +222,15 @@ class AcceptedPeer(WatchedProtocol):
     def _take_piece(self, packet: bytes) -> None:
         """Add one more piece to a large packet, and hand it to the node if it is the last one."""
         if len(packet) < 3 or packet[1] > 1:
-            raise ProtocolError("a piece of a packet without content")
+            raise ProtocolError("an empty fragment of a packet")
         pieces, limit = self._pieces, self._port.own.limits.packet_bytes
         if len(pieces) + len(packet) - 2 > limit:
-            raise ProtocolError(f"a packet in pieces has more than {limit:,} bytes")
+            raise ProtocolError(f"a fragmented packet has more than {limit:,} bytes")
         pieces += memoryview(packet)[2:]
         if packet[1]:
             kind = pieces[0]
             if kind not in _LARGE_KINDS:
-                raise ProtocolError(f"a packet of kind {kind} in pieces")
+                raise ProtocolError(f"a fragmented packet of kind {kind}")
             body = bytes(memoryview(pieces)[1:])
             self._pieces = bytearray()
             self._port.handler.on_peer_packet(self.peer, kind, body)

@@ -14,32 +14,32 @@ class PeerHandler(Protocol):
     """The node's callbacks for its peer transport. They run on the node's event loop."""
 
     def on_peer_packet(self, source: NodeId, kind: int, body: bytes) -> None:
-        """Take a packet from `source`, which the connection's handshake has named."""
+        """Handle a packet from `source`, the node that the connection's handshake identified."""
 
     def judge_peer(self, hello: Hello) -> str:
-        """Return why the node that sent this handshake is refused; "" if it is accepted.
+        """Return the reason to refuse the node that sent this handshake, or "" to accept it.
 
-        Asked when that node calls and when it is called, before anything else is taken from it.
+        Called for incoming and outgoing connections, before any other packet of the connection is handled.
         """
 
     def on_peer_refused(self, hello: Hello) -> None:
-        """Note that a peer, in this handshake, has refused a connection with this node."""
+        """Handle a handshake in which a peer refused a connection with this node."""
 
     def on_peer_called(self, hello: Hello) -> None:
-        """Note that a peer has called. Packets may come from it now; whether it can be reached isn't known."""
+        """Handle an incoming connection from a peer. Packets may now arrive from it, but it may not be reachable."""
 
     def on_peer_up(self, hello: Hello) -> None:
-        """Note that the peer `hello.node` can be reached."""
+        """Handle the peer `hello.node` becoming reachable."""
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """Note that the connection to `peer` has ended. Packets that were sent before may be lost."""
+        """Handle the loss of the connection to `peer`. Packets that were sent earlier may be lost."""
 
 
 class PeerTransport(Protocol):
-    """Packets to and from the other nodes. Some may be lost or overtaken by others, but none arrives altered."""
+    """A transport for packets between nodes. Packets may be lost or reordered, but never arrive altered."""
 
     async def start(self, handler: PeerHandler) -> None:
-        """Listen, and keep trying to reach every peer."""
+        """Start listening, and keep trying to connect to every peer."""
 
     def set_introduction(self, introduction: PeerInfo) -> None:
         """Set the peer info that later handshakes send."""
@@ -48,14 +48,15 @@ class PeerTransport(Protocol):
         """Communicate with these peers from now on, at these addresses ("": not known). Disconnect all others."""
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
-        """Send one packet, its length first. It is dropped when the peer can't be reached or too much waits for it.
+        """Send one length-prefixed packet. It is dropped if the peer is unreachable or its queue is full.
 
-        Over TCP the packet is on its way when this returns, unless the peer's socket is full; over gRPC it leaves after
-        the event loop's turn. Bulk packets keep their order among themselves, and others may overtake them.
+        Over TCP the packet is written before the call returns, unless the socket's buffer is full. Over gRPC it is
+        written after the current iteration of the event loop. Bulk packets stay in order, but other packets may
+        overtake them.
         """
 
     def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
-        """Send several packets, each given with whether it is bulk. Only nodes with several groups call it."""
+        """Send several packets, each paired with its bulk flag. Only nodes with several groups call this."""
 
     def connected(self) -> set[NodeId]:
         """Return the peers that can be reached now."""
@@ -68,10 +69,10 @@ class ClientHandler(Protocol):
     """The node's callbacks for its client ports. They run on the node's event loop."""
 
     def on_requests(self, connection: int, requests: Sequence[Request]) -> None:
-        """Take all requests of one read. Each is answered once, and counts as in flight until then."""
+        """Handle all requests from one read. Each gets one reply, and counts as in flight until then."""
 
     def on_client_gone(self, connection: int) -> None:
-        """Note that nobody waits for this connection's replies any more."""
+        """Handle the closing of a client's connection, whose replies are no longer needed."""
 
 
 class Origin(NamedTuple):
@@ -90,13 +91,13 @@ class ClientPort(Protocol):
     """A port that clients connect to."""
 
     async def start(self, handler: ClientHandler) -> None:
-        """Begin to accept connections of clients."""
+        """Start accepting client connections."""
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
-        """Send `count` whole reply packets to a client with one write. They are dropped if the client has gone."""
+        """Send `count` complete reply packets to a client in one write. They are dropped if it has disconnected."""
 
     async def stop(self) -> None:
         """Stop listening, and close all connections."""

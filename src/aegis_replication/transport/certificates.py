@@ -26,7 +26,8 @@ try:
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ModuleNotFoundError:
     raise ConfigError(
-        "cryptography, which makes certificates, is not installed: python -m pip install 'aegis-replication[cert]'"
+        "cryptography, which is needed to create certificates, is not installed: python -m pip install "
+        "'aegis-replication[cert]'"
     ) from None
 
 Role = Literal["node", "client"]
@@ -59,7 +60,7 @@ class Authority:
         cert = self.directory / AUTHORITY_FILE
         key = cert.with_suffix(".key")
         if not os.path.lexists(key):
-            raise ConfigError(f"{key} is missing: name the authority's directory, or make one with `aegis cert init`")
+            raise ConfigError(f"{key} is missing: give the directory of the CA, or create one with `aegis cert init`")
         cert_pem, key_pem = read_pem(cert, "ca"), read_pem(key, "key")
         try:
             private = serialization.load_pem_private_key(key_pem, None)
@@ -78,7 +79,7 @@ class Authority:
         """Make a new authority in `directory`. Raises InvalidArgument if there is one, and StorageError."""
         cert = Path(directory, AUTHORITY_FILE)
         if os.path.lexists(cert) or os.path.lexists(cert.with_suffix(".key")):
-            raise InvalidArgument(f"{directory} holds an authority already: use it, or name another directory")
+            raise InvalidArgument(f"{directory} already holds a CA: use it, or give another directory")
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.fromtimestamp(time.time(), UTC)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"aegis authority {secrets.token_hex(4)}")])
         builder = _begin(subject, key, now, now + _lifetime(days), is_authority=True).issuer_name(subject)
@@ -93,7 +94,7 @@ class Authority:
             raise InvalidArgument(f"name {name!r}: use {NAME_RULE}, and not 'ca'")
         cert = self.directory / f"{name}.crt"
         if not renew and (os.path.lexists(cert) or os.path.lexists(cert.with_suffix(".key"))):
-            raise InvalidArgument(f"{cert} or its key exists already: say --renew to replace both")
+            raise InvalidArgument(f"{cert} or its key already exists: use --renew to replace both")
         if (former := _read_former(cert)) and former.subject != _subject(role, name):
             raise InvalidArgument(f"{cert} is not the certificate of {role} {name}: choose another name, or delete it")
         return cert
@@ -117,7 +118,7 @@ class Authority:
         verify = None if now else partial(self._verify, role)
         cert, now = self.check_name(role, name, renew=renew), now or datetime.fromtimestamp(time.time(), UTC)
         if self.own.expires <= now:
-            raise ConfigError(f"{self.own.cert} has expired: make a new authority with `aegis cert init`")
+            raise ConfigError(f"{self.own.cert} has expired: create a new CA with `aegis cert init`")
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _begin(_subject(role, name), key, now, min(now + _lifetime(days), self.own.expires))
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -140,7 +141,7 @@ class Authority:
         except ssl.SSLError as error:
             raise ConfigError(
                 f"{self.own.cert} can't issue a valid {role} certificate ({ssl_reason(error)}): check its "
-                "constraints, or make another authority with `aegis cert init`"
+                "constraints, or create another CA with `aegis cert init`"
             ) from None
 
 
@@ -242,4 +243,4 @@ def _save(
             for target in files:
                 Path(aside, target.name).replace(target)
     except OSError as error:
-        raise StorageError(f"{path}: cannot be written ({error.strerror}): name another directory") from None
+        raise StorageError(f"{path}: cannot be written ({error.strerror}): give another directory") from None

@@ -169,7 +169,7 @@ class TcpClientConnection(WatchedProtocol):
         """Ping the node if it was silent since the last check, and give it up after several such checks in a row."""
         silent_checks = self.count_check()
         if silent_checks > SILENCE_MAX:
-            self._lose(f"{self._address} answers no keepalive")
+            self._lose(f"no keepalive reply from {self._address}")
         elif silent_checks:
             self.transport.write(_PING_PACKET)
 
@@ -252,7 +252,9 @@ class TcpClientConnection(WatchedProtocol):
         if not self._up.done():
             if type(error) in (LimitExceeded, ProtocolError):  # `reason` names the address
                 error = ProtocolError(reason)
-            self._up.set_exception(error or Unavailable(f"{reason} before the handshake: try again, or another node"))
+            self._up.set_exception(
+                error or Unavailable(f"{reason} before the handshake: try again, or use another node")
+            )
             self._up.exception()  # so asyncio doesn't warn when the caller was cancelled and never fetches it
         elif was_up:
             self._on_lost(reason)

@@ -26,7 +26,7 @@ def check_private(mode: int, place: str) -> None:
     """If other users can access a regular file with `mode`, or its group can write it, raise ConfigError."""
     if os.name == "posix" and stat.S_ISREG(mode) and mode & 0o027:
         raise ConfigError(
-            f"{place}: is open to other users (mode {mode & 0o777:o}): run `chmod 600` on it. In Kubernetes, set "
+            f"{place}: is accessible to other users (mode {mode & 511:o}): run `chmod 600` on it. In Kubernetes, set "
             "`defaultMode: 0440` on the secret volume and `fsGroup` on the pod"
         )
 
@@ -47,7 +47,7 @@ def read_pem(path: Path, what: PemKind) -> bytes:
     text = decode_text(content).replace("-----BEGIN", "\n-----BEGIN")  # joined files may lack a final newline
     label = "PRIVATE KEY" if what == "key" else "CERTIFICATE"
     if f"{label}-----" not in text:
-        raise ConfigError(f"{place}: is no PEM file with a {label.lower()}: check the path; see `aegis cert`")
+        raise ConfigError(f"{place}: is not a PEM file with a {label.lower()}: check the path; see `aegis cert`")
     if what == "key":
         if "ENCRYPTED" in text:
             raise ConfigError(f"{place}: has a passphrase: remove it with `openssl pkey`")

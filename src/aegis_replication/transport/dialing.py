@@ -68,7 +68,7 @@ def no_answer(text: str, seconds: float) -> str:
     """Return a message that explains why `dial` took longer than `seconds`."""
     host = parse_address(text, what="address").host
     if NAMES.is_waiting(host):
-        return f"no name server gave the address of {host} within {seconds:g} s"
+        return f"the DNS lookup of {host} timed out after {seconds:g} s"
     return f"no answer within {seconds:g} s"
 
 

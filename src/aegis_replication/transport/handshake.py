@@ -61,7 +61,7 @@ def fit_hello(own: Hello) -> Hello:
     """
     plain = msgspec.structs.replace(own, commands=b"")
     if len(encode_hello(plain)) > HELLO_BYTES_MAX - 4 * REFUSAL_CHARACTERS_MAX:
-        raise ConfigError(f"cluster = {quoted(own.cluster)}: too long to tell in a handshake; a short name will do")
+        raise ConfigError(f"cluster = {quoted(own.cluster)}: too long for a handshake; use a shorter name")
     return own if len(encode_hello(own)) <= HELLO_BYTES_MAX - _GROWTH_BYTES else plain
 
 
@@ -90,7 +90,7 @@ def peer_mismatch(own: Hello, theirs: Hello) -> str:
     Whether the caller belongs to the cluster is for `PeerHandler.judge_peer` to say.
     """
     if theirs.role == "client":
-        there = f"connect to {own.client_address}" if own.client_address else "have a port of their own"
+        there = f"connect to {own.client_address}" if own.client_address else "use a separate port"
         return f"this is {own.node}'s port for peers: clients {there}"
     if theirs.role != "peer":
         return f"role {quoted(theirs.role)} is unknown here: this is {own.node}'s port for peers"
@@ -108,7 +108,7 @@ def peer_mismatch(own: Hello, theirs: Hello) -> str:
 def client_mismatch(own: Hello, theirs: Hello, peer_address: str) -> str:
     """Return, in words for the caller, why its handshake doesn't fit the port for clients of `own`; "" when it does."""
     if theirs.role == "peer":
-        there = f"connect to {peer_address}" if peer_address else "have a port of their own"
+        there = f"connect to {peer_address}" if peer_address else "use a separate port"
         return f"this is {own.node}'s port for clients: peers {there}"
     if theirs.role != "client":
         return f"role {quoted(theirs.role)} is unknown here: this is {own.node}'s port for clients"
@@ -122,8 +122,8 @@ def client_mismatch(own: Hello, theirs: Hello, peer_address: str) -> str:
 def _cluster_mismatch(own: Hello, theirs: Hello) -> str:
     """Return the message for a caller from another cluster."""
     return (
-        f"you reached {own.node} of cluster {quoted(own.cluster)}, you belong to {quoted(theirs.cluster)}: "
-        "check the address and the cluster's name"
+        f"you reached {own.node} of cluster {quoted(own.cluster)}, but you belong to {quoted(theirs.cluster)}: check "
+        "the address and the cluster's name"
     )
 
 

@@ -82,8 +82,8 @@ async def take_port(text: str, *, what: str) -> Port:
             addresses = await NAMES.find(host)
     except TimeoutError:
         raise ConfigError(
-            f"{setting}: no name server gave the address of {host} within {LOOKUP_SECONDS:g} s: give an IP address of "
-            "this machine"
+            f"{setting}: the DNS lookup of {host} timed out after {LOOKUP_SECONDS:g} s: give an IP address of this "
+            "machine"
         ) from None
     except OSError as error:
         raise _cannot_listen(setting, error) from None
@@ -110,7 +110,9 @@ async def listen(factory: Callable[[], asyncio.Protocol], where: str | Port, *, 
 def _cannot_listen(setting: str, error: OSError) -> ConfigError:
     """Return the error for a setting whose address can't be listened at."""
     is_taken = error.errno == errno.EADDRINUSE
-    remedy = "stop the program that does, or give another port" if is_taken else "give an address of this machine"
+    remedy = (
+        "stop the program that uses the port, or give another port" if is_taken else "give an address of this machine"
+    )
     return ConfigError(f"{setting}: cannot listen there ({socket_error(error)}): {remedy}")
 
 

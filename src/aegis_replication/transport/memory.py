@@ -20,7 +20,7 @@ _URGENT_MAX: Final = 10_000  # packets that may wait for one node whatever the b
 
 
 class MemoryNetwork:
-    """The nodes of one program, which find each other here by name. They may live on different event loops.
+    """An in-memory network in which the nodes of one process find each other by name, on any event loop.
 
     Tests cut connections with `cut` and `isolate`.
     """
@@ -33,7 +33,8 @@ class MemoryNetwork:
     def transport(self, own: Hello, peers: Collection[NodeId], *, queue_bytes: int = 0) -> "MemoryPeerTransport":
         """Return a transport for one node.
 
-        `queue_bytes` of bulk may wait for it from each peer. By default that is two of the largest packets.
+        `queue_bytes` limits the bulk packets queued for the node from each peer. It defaults to twice the maximum
+        packet size.
         """
         return MemoryPeerTransport(self, own, peers, queue_bytes=queue_bytes)
 
@@ -63,11 +64,11 @@ class MemoryNetwork:
         self._refresh_all()
 
     def is_cut(self, source: NodeId, target: NodeId) -> bool:
-        """Return whether nothing passes from `source` to `target`."""
+        """Return whether traffic from `source` to `target` is blocked."""
         return (source, target) in self._cuts
 
     def in_reach_of(self, source: "MemoryPeerTransport") -> dict[NodeId, "MemoryPeerTransport"]:
-        """Return the peers of `source` that run and can be reached, also those that don't count it among theirs."""
+        """Return the running, reachable peers of `source`, including those that don't list `source` as a peer."""
         with self._lock:
             if self._members.get(source.own.node) is not source:
                 return {}
@@ -81,23 +82,23 @@ class MemoryNetwork:
             }
 
     def callers_of(self, target: "MemoryPeerTransport") -> list[Hello]:
-        """Return the handshakes of the nodes that try to reach `target`, which doesn't count them among its peers."""
+        """Return the handshakes of the nodes that try to connect to `target` but are not its peers."""
         with self._lock:
             strangers = [member for node, member in self._members.items() if node not in target.peers]
         return [member.own for member in strangers if target in self.in_reach_of(member).values()]
 
     def who_knows(self, node: NodeId) -> list[NodeId]:
-        """Return the running nodes that count `node` among their peers."""
+        """Return the running nodes that list `node` as a peer."""
         with self._lock:
             return sorted(name for name, member in self._members.items() if node in member.peers)
 
     def join(self, transport: "MemoryPeerTransport") -> None:
-        """Let the others find a node. It takes the place of another one of its name, like a new connection over TCP."""
+        """Add a node to the network. It replaces any node of the same name, as a new TCP connection would."""
         node = transport.own.node
         with self._lock:
             old, self._members[node] = self._members.get(node), transport
         if old is not None and old is not transport and not old.loop.is_closed():
-            LOG.warning("node=%s: replaced another node of this name in the same program", node)
+            LOG.warning("node=%s: replaced another node of this name in the same process", node)
             old.refresh_soon()
         self._refresh_all()
 
@@ -130,7 +131,7 @@ def default_network(cluster: str) -> MemoryNetwork:
 
 
 class MemoryPeerTransport:
-    """One node's packets to and from the others. Implements `PeerTransport`."""
+    """A `PeerTransport` over a MemoryNetwork."""
 
     loop: asyncio.AbstractEventLoop  # where the node lives, once started
 
@@ -150,7 +151,7 @@ class MemoryPeerTransport:
         self._refused: dict[NodeId, str] = {}  # by peer, why this node refuses it
 
     async def start(self, handler: PeerHandler) -> None:
-        """Let the other nodes find this one, on the running event loop."""
+        """Join the network, on the running event loop."""
         self.loop = asyncio.get_running_loop()
         self._handler = handler
         self._network.join(self)
@@ -166,7 +167,7 @@ class MemoryPeerTransport:
             self._network.join(self)
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
-        """Send one packet, its length first. It is dropped and counted when it can't be sent."""
+        """Send one length-prefixed packet. If it can't be sent, it is dropped and counted."""
         peer = self._up.get(target)
         if peer is None:
             self.counts["dropped_unreachable"] += 1
@@ -178,7 +179,7 @@ class MemoryPeerTransport:
             self.counts["sent"] += 1
 
     def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
-        """Send several packets, each given with whether it is bulk."""
+        """Send several packets, each paired with its bulk flag."""
         for packet, bulk in packets:
             self.send(target, packet, bulk=bulk)
 
@@ -197,7 +198,7 @@ class MemoryPeerTransport:
     # --- what the other nodes call, perhaps in their threads ---
 
     def put(self, sender: "MemoryPeerTransport", packet: bytes, *, bulk: bool) -> bool:
-        """Keep a packet for this node's next turn. Returns False when too much of this sender waits already."""
+        """Queue a packet for this node's next turn. Return False if the sender's queue is full."""
         source = sender.own.node
         with self._lock:
             is_too_much = self._waiting_bytes[source] + len(packet) > self._queue_bytes
@@ -211,7 +212,7 @@ class MemoryPeerTransport:
         return self._call_soon(self._deliver, is_own_thread=sender.loop is self.loop)
 
     def refresh_soon(self) -> None:
-        """See, in this node's next turn, which peers can be reached now."""
+        """Update the set of reachable peers in this node's next turn."""
         self._call_soon(self._refresh, is_own_thread=False)
 
     def _call_soon(self, function: Callable[[], None], *, is_own_thread: bool) -> bool:

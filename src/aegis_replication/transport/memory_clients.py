@@ -25,7 +25,7 @@ from aegis_replication.transport.handshake import client_mismatch
 
 
 class MemoryClientPort:
-    """A port for clients that live on the node's own event loop. Implements `ClientPort`."""
+    """A `ClientPort` for clients that run on the node's own event loop."""
 
     def __init__(self, own: Hello) -> None:
         self.own = msgspec.structs.replace(own, role="client")
@@ -74,7 +74,7 @@ class MemoryClientPort:
         return IN_PROGRAM
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
-        """Send reply packets to a client. They are dropped if the client has gone."""
+        """Send reply packets to a client. They are dropped if the client has disconnected."""
         found = self._connections.get(connection)
         if found is not None:
             found.take(packets)
@@ -87,7 +87,7 @@ class MemoryClientPort:
             connection.lose(f"{self.own.node} stops")
 
     def on_requests(self, number: int, requests: list[Request]) -> None:
-        """Hand the node what a client has sent in one turn of the event loop."""
+        """Pass the node the requests that a client sent in one iteration of the event loop."""
         if self._handler is not None and number in self._connections:
             self._handler.on_requests(number, requests)
 

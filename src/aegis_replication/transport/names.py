@@ -77,7 +77,7 @@ class Names:
             except queue.Empty:
                 if known:
                     return known
-                raise TimeoutError(f"no name server gave the address of {host} within {seconds:g} s") from None
+                raise TimeoutError(f"the DNS lookup of {host} timed out after {seconds:g} s") from None
 
     @contextlib.contextmanager
     def _listening(self, host: str, listener: Callable[[_Found], None]) -> Iterator[tuple[_Lookup, tuple[str, ...]]]:
@@ -107,7 +107,7 @@ class Names:
         try:
             thread.start()
         except RuntimeError as error:  # the system gives this process no more threads
-            raise OSError(errno.EAGAIN, f"no thread to look {host} up: {error}") from None
+            raise OSError(errno.EAGAIN, f"can't start a thread to look up {host}: {error}") from None
         self._running[host] = lookup
         return lookup
 
@@ -160,7 +160,7 @@ def _ask_system(host: str) -> _Found:
     except OSError as error:
         return error
     except UnicodeError:  # a label that is too long, or empty
-        return socket.gaierror(socket.EAI_NONAME, f"{host!r} can't be the name of a host")
+        return socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name")
     return tuple(dict.fromkeys(_as_text(address) for *_, address in rows))
 
 

@@ -56,10 +56,10 @@ class PortStatistics(msgspec.Struct, frozen=True):
 
 
 class TcpClientPort:
-    """A node's port for clients. Implements `ClientPort`.
+    """A `ClientPort` over TCP.
 
-    `own` names the node and its cluster, and the limits that clients are told. `listen` is "host:port", or a port that
-    was bound already.
+    `own` identifies the node and its cluster, and holds the limits that are reported to clients. `listen` is
+    "host:port", or a port that is already bound.
     """
 
     kind: TransportKind = "tcp"  # of the clients that are served
@@ -130,7 +130,7 @@ class TcpClientPort:
         )
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
-        """Send `count` reply packets to a client with one write. They are dropped if the client has gone."""
+        """Send `count` reply packets to a client in one write. They are dropped if the client has disconnected."""
         found = self.connections.get(connection)
         if found is not None:
             found.reply(packets, count)
@@ -162,9 +162,9 @@ class TcpClientPort:
         return self._port is not None
 
     def check_deadlines(self) -> None:
-        """End the connections whose deadlines have passed. Called once a second.
+        """Close the connections whose deadlines have passed. Called once a second.
 
-        The calls are counted, and no clock is read: after a pause of this process nobody is late at once.
+        Time is measured by counting these calls, so a pause of this process doesn't make all connections time out.
         """
         for connection in list(self.open_connections):
             connection.check_deadlines()
@@ -186,7 +186,7 @@ class TcpClientPort:
             return ""
         self.surplus_now += 1
         self.counts["surplus"] += 1
-        self.report.log_change("surplus", f"turned {connection.remote} away: {surplus}")
+        self.report.log_change("surplus", f"rejected {connection.remote}: {surplus}")
         if self.surplus_now > SURPLUS_MAX:
             connection.close()
         return surplus
@@ -197,11 +197,14 @@ class TcpClientPort:
         fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
         connections_max = min(self.limits.connections, max(16, fitting))
         if len(self.open_connections) - self.surplus_now >= connections_max:
-            return f"{self.own.node} has {connections_max} connections, its limit: try another node, or later"
+            return (
+                f"{self.own.node} has reached its limit of {connections_max} connections: use another node, or try "
+                "again later"
+            )
         if self._per_address[address] >= self.limits.connections_per_address:
             return (
-                f"{self.own.node} has {self.limits.connections_per_address} connections from your address, "
-                "its limit for one: share connections"
+                f"{self.own.node} has reached its limit of {self.limits.connections_per_address} connections from "
+                "your address: share connections"
             )
         return ""
 

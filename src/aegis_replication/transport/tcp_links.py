@@ -154,8 +154,8 @@ class PeerLink:
                 self.counts.dropped_too_large += 1
                 self.report.log_change(
                     self.peer,
-                    f"peer={self.peer}: a packet of {len(packet):,} bytes was dropped, it takes "
-                    f"{self._packet_bytes_max:,}: set the same value limit on all nodes",
+                    f"peer={self.peer}: a packet of {len(packet):,} bytes was dropped, because the peer accepts at "
+                    f"most {self._packet_bytes_max:,}: set the same value limit on all nodes",
                 )
                 return
             bulk = True  # only bulk packets can be cut, and only they are ever that large

@@ -55,12 +55,11 @@ class PeerStatistics(msgspec.Struct, frozen=True):
 
 
 class TcpPeerTransport:
-    """Packets between nodes over TCP. Implements `PeerTransport`.
+    """A `PeerTransport` over TCP.
 
-    `own` names the node, its cluster, incarnation, limits and where its clients connect. `peers` maps the others' ids
-    to "host:port" (this node's own line may be in it). `listen` is "host:port" too, or a port that was bound already.
-    When `send` returns, the packet is the system's unless the peer's socket is full: nothing waits for the end of a
-    turn of the loop.
+    `own` holds the node's name, cluster, incarnation, limits and client address. `peers` maps node ids to "host:port",
+    and may include this node. `listen` is "host:port", or a port that is already bound. Unless the socket's buffer is
+    full, `send` writes the packet immediately, without waiting for the next iteration of the event loop.
     """
 
     kind: TransportKind = "tcp"  # by which peers are dialed
@@ -75,7 +74,10 @@ class TcpPeerTransport:
         queue_bytes: int = 0,
         credentials: Credentials | None = None,
     ) -> None:
-        """`queue_bytes` may wait for one peer before bulk packets are dropped; by default, two of the largest."""
+        """Create the transport. Bulk packets are dropped once `queue_bytes` are queued for a peer.
+
+        `queue_bytes` defaults to twice the maximum packet size.
+        """
         self.own = fit_hello(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)))
         self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
         self.counts: Counter[str] = Counter()
@@ -117,10 +119,10 @@ class TcpPeerTransport:
             link.own = with_peer_info(link.own, introduction)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Communicate with these peers from now on, at these addresses ("": not known). Disconnect all others.
+        """Communicate with these peers from now on, at these addresses ("": unknown). Disconnect all others.
 
-        Where the cluster doesn't know an address, or nobody answers there, the one given at the start is tried. A peer
-        without any address may call, and isn't called. The same holds if its address is malformed, which is logged.
+        If an address is unknown or unreachable, the address given at the start is tried. If a peer has no address, or a
+        malformed one, its connections are accepted but it isn't dialed. A malformed address is logged.
         """
         self._peers = {peer: at or self._given.get(peer, "") for peer, at in peers.items() if peer != self.own.node}
         if self._port is not None:
@@ -179,7 +181,7 @@ class TcpPeerTransport:
             link.send(packet, bulk=bulk)
 
     def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
-        """Send several packets, each given with whether it is bulk; small ones with one write."""
+        """Send several packets, each paired with its bulk flag. Small packets share one write."""
         link = self._links.get(target)
         if link is None:
             self.counts["to_nobody"] += len(packets)
@@ -243,9 +245,10 @@ class TcpPeerTransport:
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
 
     def on_connected(self, connection: AcceptedPeer) -> None:
-        """Wait for the caller's handshake. When too many callers send none, one connection is closed.
+        """Wait for the handshake of a new connection. If too many handshakes are pending, close one connection.
 
-        That is the oldest from the address with the most, so a flood from elsewhere doesn't keep a peer out.
+        The oldest connection from the address with the most connections is closed, so a flood from one address doesn't
+        lock out a peer.
         """
         self.unidentified[connection] = None
         if len(self.unidentified) > UNIDENTIFIED_MAX:
@@ -279,7 +282,7 @@ class TcpPeerTransport:
         self.report.log_change("stranger", text)
 
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
-        """Adopt this connection as the peer's only one, and see that the link to the peer comes up."""
+        """Make this the peer's only incoming connection, and ensure that the outgoing link is established."""
         self.unidentified.pop(connection, None)
         old = self.accepted.get(hello.node)
         if old is not None:

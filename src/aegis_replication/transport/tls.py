@@ -40,14 +40,14 @@ class Tls(msgspec.Struct, frozen=True):
 
         aegis.connect("aegis://n1:7480", tls=aegis.Tls("certs/alice.crt"))
 
-    * `cert`: the local certificate. A client that shows a token instead gives only `ca`.
-    * `key`: the private key; by default the file beside `cert` that ends in .key.
-    * `ca`: the certificates of the trusted authorities; by default ca.crt beside `cert`.
-    * `mode`: "prefer" also makes and takes plain connections, while a running cluster turns TLS on.
-    * `client_cert`: with "optional" a node also takes clients without a certificate.
-    * `version_min`: the oldest version of TLS that is spoken.
+    * `cert`: the local certificate. A client that uses a token instead gives only `ca`.
+    * `key`: the private key; by default the `cert` path with the extension .key.
+    * `ca`: the trusted CA certificates; by default ca.crt in the directory of `cert`.
+    * `mode`: "prefer" also allows plaintext connections, for migrating a running cluster to TLS.
+    * `client_cert`: with "optional" a node also accepts clients without a certificate.
+    * `version_min`: the minimum TLS version.
 
-    Raises ConfigError for settings that can't work.
+    Raises ConfigError for invalid settings.
     """
 
     cert: str | os.PathLike[str] = ""
@@ -66,7 +66,7 @@ class Tls(msgspec.Struct, frozen=True):
             if getattr(self, name) not in choices:
                 raise ConfigError(f"TLS {name} = {getattr(self, name)!r}: must be {' or '.join(map(repr, choices))}")
         if not self.cert and (self.key or not self.ca):
-            raise ConfigError("TLS cert is missing: name a certificate, such as certs/alice.crt; see `aegis cert`")
+            raise ConfigError("TLS cert is missing: give a certificate, such as certs/alice.crt; see `aegis cert`")
 
 
 class Certified(NamedTuple):
@@ -102,11 +102,11 @@ def parse_subject(subject: Subject) -> tuple[Certified | None, str]:
 def node_mismatch(certified: Certified | None, node: NodeId = "") -> str:
     """Return why a certificate isn't that of `node`, or of any node if `node` is empty; "" when it is."""
     if certified is None:
-        return f"the certificate names no node (CN=NAME, OU={UNITS['node']}): make one with `aegis cert node`"
+        return f"the certificate names no node (CN=NAME, OU={UNITS['node']}): create one with `aegis cert node`"
     if certified.role != "node":
-        return f"the certificate is that of {certified}, who can't speak as a node: make one with `aegis cert node`"
+        return f"the certificate belongs to {certified}, which is not a node: create one with `aegis cert node`"
     if node and certified.name != node:
-        return f"the certificate is that of {certified}, not of {node[:64]!a}: each node needs its own"
+        return f"the certificate belongs to {certified}, not to {node[:64]!a}: each node needs its own"
     return ""
 
 
@@ -141,7 +141,7 @@ class Credentials:
         if not isinstance(tls, Tls):
             raise ConfigError(f"tls is a {type(tls).__name__}: give aegis.Tls('certs/NAME.crt'), or None for no TLS")
         if node and not tls.cert:
-            raise ConfigError(f"TLS cert is missing: a node needs one; make it with `aegis cert node {node}`")
+            raise ConfigError(f"TLS cert is missing: a node needs one; create it with `aegis cert node {node}`")
         self.tls, self.node = tls, node
         self.failure = ""  # why the files as they are now aren't in use; "" when they are
         self._cert = cert = Path(tls.cert).absolute()
@@ -170,12 +170,12 @@ class Credentials:
                 loaded = self._load()
             except ConfigError as error:
                 if str(error) != self.failure:
-                    LOG.warning("%skeeps its former certificates: %s", prefix, error)
+                    LOG.warning("%skeeps its previous certificates: %s", prefix, error)
                 self.failure = str(error)
             else:
                 if stamps == self._read_stamps():  # otherwise its parts may be of different moments
                     self._loaded, self.failure = loaded, ""
-                    LOG.info("%sloaded its certificates again", prefix)
+                    LOG.info("%sreloaded its certificates", prefix)
         return self._loaded
 
     def reload(self) -> None:
@@ -271,8 +271,8 @@ class Credentials:
             own = _shake_hands(loaded.dialing, loaded.accepting["peers"])
         except ssl.SSLError as error:
             raise ConfigError(
-                f"TLS cert {self._cert}: is no valid certificate of a node under the authority {self._ca} "
-                f"({ssl_reason(error)}): make one with `aegis cert node {self.node}`"
+                f"TLS cert {self._cert}: is not a valid node certificate under the CA {self._ca} "
+                f"({ssl_reason(error)}): create one with `aegis cert node {self.node}`"
             ) from None
         certified, subject_error = parse_subject(own["subject"])
         if reason := subject_error or node_mismatch(certified, self.node):

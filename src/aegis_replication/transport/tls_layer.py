@@ -27,7 +27,7 @@ _RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
 _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
 # The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
 _TLS_STARTS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
-_NO_TLS: Final = "no answer to TLS, as from a node without --tls-cert"
+_NO_TLS: Final = "no response to the TLS handshake; the node may have been started without --tls-cert"
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -447,10 +447,14 @@ def explain_failure(error: ssl.SSLError) -> Exception:
     """Return Refused for an error that lasts until somebody changes a certificate or setting; else ConnectionError."""
     reason = ssl_reason(error)
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Refused(f"TLS: its certificate is not accepted ({reason}): it must be valid, and from the own authority")
+        return Refused(f"TLS: its certificate is not accepted ({reason}): it must be valid, and issued by a trusted CA")
     alert = reason.partition("alert ")[2]
     if "certificate" in alert or alert in ("unknown ca", "decrypt error"):
-        return Refused(f"TLS: it refuses this side's certificate ({alert}): show a valid one from its authority")
+        return Refused(
+            f"TLS: it refuses this side's certificate ({alert}): present a valid one issued by a CA that it trusts"
+        )
     if "version" in reason or "protocol" in reason:
-        return Refused(f"TLS: no version in common ({reason}): check the port, and the lowest version of both sides")
+        return Refused(
+            f"TLS: no version in common ({reason}): check the port, and the minimum TLS version of both sides"
+        )
     return ConnectionError(f"TLS: {reason}")

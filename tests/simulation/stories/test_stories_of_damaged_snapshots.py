@@ -160,7 +160,7 @@ def test_when_all_states_are_damaged_nobody_leads_and_a_copy_that_is_put_back_he
     cluster.start("c")
     cluster.recover()
 
-    assert said.endswith("is damaged on this disk: waiting for b, c, of which none holds it whole now")
+    assert said.endswith("is damaged on this disk: waiting for b, c, none of which has an intact copy now")
     assert cluster.get("k3") == b"3"
     assert not any(lacks_state(cluster, node) for node in cluster.nodes)
 

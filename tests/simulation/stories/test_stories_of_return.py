@@ -34,7 +34,7 @@ def test_a_node_that_was_removed_and_added_again_is_known_by_its_directory() -> 
 
     assert raft(cluster, "a").configuration.incarnations["c"] == cluster.hosts["c"].incarnation
     cluster.wipe("c")
-    assert "has forgotten its votes" in cluster.hosts["b"].judge_peer(cluster.hosts["c"])
+    assert "doesn't have the node's earlier votes" in cluster.hosts["b"].judge_peer(cluster.hosts["c"])
 
 
 def test_a_leader_that_was_removed_and_added_again_is_followed_by_who_was_away() -> None:

@@ -125,7 +125,7 @@ def test_a_child_may_open_a_database_of_its_own(tmp_path: Path) -> None:
         def use() -> str:
             with pytest.raises(aegis.AegisError, match="fork"):
                 db.get("k")
-            with pytest.raises(DirectoryInUse, match=f"in use by process {os.getppid()}: stop that one first"):
+            with pytest.raises(DirectoryInUse, match=f"in use by process {os.getppid()}: stop that process first"):
                 sync.open(tmp_path / "parent").start()
             with sync.open(tmp_path / "child") as own:
                 own.put("k", "w")

@@ -72,7 +72,7 @@ def test_inspect_names_the_place_of_damage(aegis, backup, tmp_path):
     ran = aegis("snapshot", "inspect", str(bad))
 
     assert ran.code == exit_codes.ERROR
-    assert "cut off there" in ran.err
+    assert "the end of the file" in ran.err
 
 
 def test_recover_takes_one_directory_and_asks(aegis, backup, tmp_path):

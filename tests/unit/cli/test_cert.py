@@ -38,7 +38,7 @@ def test_three_commands_make_a_set_for_its_owner_alone_and_renewal_keeps_hosts(a
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("init", "holds an authority already"),
+        ("init", "already holds a CA"),
         ("node", "no name"),
         ("node n3 n1", "--renew"),
         ("node n3 --dir elsewhere", "aegis cert init"),
@@ -62,13 +62,13 @@ def test_a_refused_command_writes_nothing(aegis, certs, words, said):
     ("make", "said"),
     [
         (lambda certs: Tls("certs/n9.crt"), "n9.crt: cannot be read"),
-        (lambda certs: Tls("certs"), "no PEM file with a certificate"),
-        (lambda certs: Tls("certs/n1.key"), "no PEM file with a certificate"),
+        (lambda certs: Tls("certs"), "not a PEM file with a certificate"),
+        (lambda certs: Tls("certs/n1.key"), "not a PEM file with a certificate"),
         (lambda certs: Tls("certs/n1.crt", "certs/n2.key"), "is not the key of"),
         (lambda certs: Tls("certs/n1.crt", Path("certs/n1.key").read_text()), "not its content"),
         (lambda certs: Tls("certs/n1.crt", mode="on"), "'prefer' or 'require'"),
-        (lambda certs: Tls("certs/n2.crt"), "that of node n2, not of 'n1'"),
-        (lambda certs: Tls("certs/alice.crt"), "no valid certificate of a node"),
+        (lambda certs: Tls("certs/n2.crt"), "belongs to node n2, not to 'n1'"),
+        (lambda certs: Tls("certs/alice.crt"), "not a valid node certificate"),
         (lambda certs: Path("certs/n1.key").chmod(0o644) or Tls("certs/n1.crt"), "chmod 600.*0440.*fsGroup"),
         (lambda certs: Tls(external(Path("certs/x.crt"), "CN=n 1,OU=aegis-node", certs.ca)), "'n 1' is invalid"),
         (
@@ -76,7 +76,7 @@ def test_a_refused_command_writes_nothing(aegis, certs, words, said):
             "DER",
         ),
         (lambda certs: certs.expired("node", "n1"), "has expired"),
-        (lambda certs: certs.foreign("node", "n1"), "under the authority"),
+        (lambda certs: certs.foreign("node", "n1"), "under the CA"),
         (lambda certs: certs.none(), "a node needs one"),
         (lambda certs: True, "give aegis.Tls"),
     ],
@@ -99,7 +99,7 @@ def test_half_an_exchange_leaves_the_former_certificate_in_use(certs, caplog):
 
     assert credentials.current().expiries["node"] == renewed.expires.timestamp()
     assert not credentials.failure
-    assert caplog.text.count("keeps its former certificates") == 1
+    assert caplog.text.count("keeps its previous certificates") == 1
 
 
 def test_an_ambiguous_subject_names_nobody():

@@ -260,7 +260,11 @@ def test_each_kind_of_error_has_its_exit_code(error, code):
         (BrokenPipeError(), 141, ""),
         (ExceptionGroup("x", [ExceptionGroup("y", [Unavailable("nobody leads")])]), 3, "aegis: nobody leads"),
         (OSError(errno.EMFILE, "Too many open files", "some.py"), 1, f"aegis: {TOO_MANY_FILES}"),
-        (AssertionError("3 > 2"), 1, "aegis: this is a bug of ours (AssertionError: 3 > 2); --debug shows where"),
+        (
+            AssertionError("3 > 2"),
+            1,
+            "aegis: internal error (AssertionError: 3 > 2); run with --debug for a traceback, and report it as a bug",
+        ),
         (
             FileNotFoundError(2, "No such file", "a.jsonl"),
             1,

@@ -72,7 +72,7 @@ def test_an_open_descriptor_is_not_replaced(aegis):
     with Path("log").open("ab") as log:
         ran = aegis("export", f"/dev/fd/{log.fileno()}", "--force", "--endpoints", NOBODY)
 
-    assert "name a regular file" in ran.err
+    assert "give a regular file" in ran.err
 
 
 def test_a_failed_write_leaves_only_the_old_file():

@@ -30,7 +30,7 @@ def nodes(monkeypatch):
 
     def ask(address: str, *, timeout: float, cluster: str, **credentials: object) -> dict:
         if address not in answers:
-            raise Unavailable(f"no node answers at {address}")
+            raise Unavailable(f"no node responds at {address}")
         return answers[address]
 
     monkeypatch.setattr(status, "ask_status", ask)
@@ -115,7 +115,7 @@ def test_an_error_beside_the_table_names_the_silent_node(aegis, nodes):
 
     ran = aegis("status", "--endpoints", "h:1,h:2,h:3")
 
-    assert "n3: no node answers at h:3" in ran.err
+    assert "n3: no node responds at h:3" in ran.err
     assert "unreachable" in ran.out
 
 
@@ -164,7 +164,7 @@ def test_a_node_that_never_said_its_name_is_called_by_its_address(aegis, nodes):
 
     ran = aegis("status", "--endpoints", "h:1,h:2,h:3")
 
-    assert "a node with an unknown name: no node answers at h:3" in ran.err
+    assert "a node with an unknown name: no node responds at h:3" in ran.err
     assert "?" not in ran.err
 
 

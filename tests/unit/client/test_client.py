@@ -207,7 +207,7 @@ async def test_a_batch_happens_as_a_whole_or_not_at_all(aegis_cluster: LocalClus
             LevelNotSupported,
             "writes have the levels 'quorum' and 'all'",
         ),
-        (lambda db: db.get("k", consistency="one", replica="any"), InvalidArgument, "leave out replica="),
+        (lambda db: db.get("k", consistency="one", replica="any"), InvalidArgument, "omit replica="),
     ],
 )
 async def test_bad_arguments_get_one_clear_error(

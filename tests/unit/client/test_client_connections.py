@@ -52,7 +52,7 @@ async def test_a_client_survives_a_restart_and_is_refused_after_a_restore(tmp_pa
         await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="restored")
 
         async with aegis.open(tmp_path / "new", listen=listen, cluster="restored"):
-            with pytest.raises(Refused, match="make a new client"):
+            with pytest.raises(Refused, match="create a new client"):
                 await db.get("z")
 
 

@@ -263,7 +263,7 @@ async def test_a_watch_continues_after_an_invalid_value_and_resumes_at_a_cursor(
 
     assert (first.kind, first.key, first.value, first.previous) == ("put", "1", Order("cup"), None)
     assert (last.kind, last.key, last.value, last.previous) == ("delete", "1", None, Order("pot"))
-    with pytest.raises(aegis.InvalidArgument, match="other keys"):
+    with pytest.raises(aegis.InvalidArgument, match="another range"):
         db.collection("other/", Order).watch(since=last.cursor)
 
 

@@ -181,5 +181,5 @@ async def test_bad_arguments_are_named(cluster: LocalCluster, db: Client) -> Non
         for cursor in (7, "é", *(changes.cursor[:length] for length in range(len(changes.cursor)))):
             with pytest.raises(aegis.InvalidArgument, match="not a cursor"):
                 db.watch(since=cursor)
-        with pytest.raises(aegis.InvalidArgument, match="other keys"):
+        with pytest.raises(aegis.InvalidArgument, match="another range"):
             db.watch("j", since=changes.cursor)

@@ -139,7 +139,7 @@ async def test_a_rolled_back_transaction_writes_nothing(aegis_cluster: LocalClus
 async def test_wrong_shards_operations_and_databases_are_named(aegis_cluster: LocalCluster) -> None:
     tx = await TransactionCoordinator(aegis_cluster.client()).begin()
 
-    with pytest.raises(InvalidArgument, match="shard 2 isn't here"):
+    with pytest.raises(InvalidArgument, match="shard 2 doesn't exist"):
         await tx.execute_on_shard(2, Read("a"))
     with pytest.raises(InvalidArgument, match="give a Read, Write, Delete or CompareAndSwap"):
         await tx.execute_on_shard(1, "a")

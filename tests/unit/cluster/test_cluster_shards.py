@@ -98,7 +98,7 @@ async def test_a_node_is_drained_resumed_and_decommissioned(local: LocalCluster,
     await local.kill(node)
     assert [row.replicas for row in left.nodes] == [4, 4, 4]
     assert {await cluster.client.increment(key, consistency="all") for key in keys} == {2}
-    with pytest.raises(ChangeRefused, match="replication_factor = 3 needs as many nodes"):
+    with pytest.raises(ChangeRefused, match="replication_factor = 3 needs 3 nodes"):
         await cluster.decommission(left.nodes[0].node)
 
 
@@ -108,7 +108,7 @@ async def test_a_lost_node_and_the_repair_of_its_shards_are_told(local: LocalClu
         await local.kill("n1")
         await asyncio.sleep(3.0)
         stats = await cluster.stats()
-        with pytest.raises(DeadlineExceeded, match=r"n1 is silent.*moves continue"):
+        with pytest.raises(DeadlineExceeded, match=r"n1 is unreachable.*moves continue"):
             await cluster.rebalance(timeout=0.5)
         await cluster.set_policy(replace_after=1.0)
         await cluster.wait_at_rest()

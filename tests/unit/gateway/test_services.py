@@ -170,7 +170,7 @@ async def test_a_caller_has_the_rights_of_its_token(call, monkeypatch):
     watcher = await call.watch(ALL, {"key": b"s/1"}, token=shop)
     assert [each.canceled for each in watcher.created] == [True, False]
     await call.db.remove_user("shop")
-    with pytest.raises(AegisError, match="not admitted"):
+    with pytest.raises(AegisError, match="not authenticated"):
         await watcher.task
 
 

@@ -170,7 +170,7 @@ def test_a_backup_whose_nodes_are_gone_is_refused_by_name(tmp_path):
             shard = (await Cluster(cluster.client()).shards()).shards[0]
             await cluster.kill(shard.voters[0])
 
-            with pytest.raises(Unavailable, match=f"no leader of shard {shard.id} answers"):
+            with pytest.raises(Unavailable, match=f"no leader of shard {shard.id} responds"):
                 await cluster.client().backup(tmp_path / "b")
 
     run(main())

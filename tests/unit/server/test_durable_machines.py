@@ -83,7 +83,7 @@ async def test_a_state_that_is_ahead_of_its_log_is_refused_and_stays_as_it_is(tm
         await deposit(node, 3)
     shutil.rmtree(tmp_path / "log-1")
 
-    with pytest.raises(StorageError, match=r"own state stands at entry .*, and the log ends at"):
+    with pytest.raises(StorageError, match=r"own storage is at entry .*, and the log ends at"):
         await node_in(tmp_path).start()
 
     with closing(sqlite3.connect(tmp_path / "state-1.db")) as db:

@@ -150,7 +150,7 @@ async def test_without_most_directories_the_reason_is_told(tmp_path: Path) -> No
     cluster = LocalCluster(3, directory=tmp_path)
     for name in ("n1", "n2", "n3"):
         await cluster.start(name)
-    with pytest.raises(Unavailable, match="n1 knows no leader: its directory is new, and n3 held entries"):
+    with pytest.raises(Unavailable, match="n1 knows no leader: its data directory is new, but n3 already had entries"):
         await cluster.wait_leader(timeout=4.0)
     await cluster.close()
 

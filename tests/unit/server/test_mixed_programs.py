@@ -132,7 +132,7 @@ async def test_the_old_form_works_under_both_leaders_and_the_new_one_is_refused_
 
         shop = nodes["n1"].machine(New.Shop)
         for newer in (partial(shop.receive, "tea", 1, "ada"), shop.clear):
-            with pytest.raises(aegis.InvalidArgument, match=r"n[23].* runs a program whose Shop.*: start n[23]"):
+            with pytest.raises(aegis.InvalidArgument, match=r"n[23].* runs a version whose Shop.*: start n[23]"):
                 await newer()
 
     assert not any(node.node.liveness()["failed"] for node in nodes.values())
@@ -169,7 +169,7 @@ async def test_a_node_that_meets_a_command_it_cannot_read_stops_applying_and_cat
         await nodes["n1"].machine(New.Shop).receive("tea", 1)
 
     assert found == 2
-    assert "applies nothing more" in told
+    assert "has stopped applying entries" in told
     assert "holds a command that this Shop machine doesn't know" in told
     assert not older.node.liveness()["failed"]
     await older.close()
@@ -202,7 +202,7 @@ async def test_a_node_that_is_sent_a_state_it_cannot_read_does_not_end(
     while not (told := group(older)["repair"]):
         await nodes["n1"].machine(newer.Shop).receive("tea", 1)
 
-    assert "applies nothing more" in told
+    assert "has stopped applying entries" in told
     assert what in told
     assert older.node.readiness()["applied"] == told
     assert not older.node.liveness()["failed"]

@@ -109,9 +109,9 @@ async def test_a_directory_in_use_is_refused_and_left_alone(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("path", "error", "text"),
     [
-        ("file", StorageError, "file is a file, or lies below one: check the path"),
-        ("file/data", StorageError, "data is a file, or lies below one: check the path"),
-        ("link", StorageError, "or it is a link to none: mount its volume"),
+        ("file", StorageError, "file is a file, or has a file as a parent: give the path of a directory"),
+        ("file/data", StorageError, "data is a file, or has a file as a parent: give the path of a directory"),
+        ("link", StorageError, "or a broken symbolic link: mount its volume"),
         ("", ConfigError, "path = '': give a directory"),
         (b"data", ConfigError, "give a directory as str or Path"),
     ],
@@ -322,7 +322,7 @@ async def test_where_an_election_may_follow_a_busy_loop_that_is_said_once_with_t
         warnings = [record.getMessage() for record in caplog.records if "an election may follow" in record.getMessage()]
         assert 1 <= len(warnings) <= 3
         assert len(set(warnings)) == len(warnings)
-        assert "Run what blocks it in a thread" in warnings[0]
+        assert "Move blocking code to a thread" in warnings[0]
 
 
 # --- one voter of several -------------------------------------------------------------------------------------------
@@ -413,7 +413,7 @@ async def test_a_call_without_a_leader_says_what_the_node_says() -> None:
         ),
         ({"node_id": "a/b"}, InvalidArgument, "is not a name"),
         ({"election_timeout": (10, 20)}, ConfigError, "must exceed heartbeat_interval"),
-        ({"state_machine": 5}, InvalidArgument, "is no state machine"),
+        ({"state_machine": 5}, InvalidArgument, "is not a state machine"),
         ({"timeout": 0}, InvalidArgument, "timeout = 0"),
     ],
 )

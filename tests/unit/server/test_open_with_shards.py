@@ -76,7 +76,7 @@ async def test_a_directory_without_shards_stays_so(tmp_path: Path, caplog: pytes
     await node.stop()
 
     assert (list(node.engine.replicas), node.storage.identity.format_version) == ([1], 1)
-    assert caplog.text.count("began without shards and stays so") == 1
+    assert caplog.text.count("bootstrapped without shards, so the sharding settings have no effect") == 1
 
 
 async def test_a_program_before_shards_refuses_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +84,9 @@ async def test_a_program_before_shards_refuses_the_directory(tmp_path: Path, mon
 
     monkeypatch.setattr("aegis_replication.storage.directory.FORMAT_VERSION", 2)
 
-    with pytest.raises(IncompatibleVersion, match="has format 3, this program knows 1 to 2: start a later program"):
+    with pytest.raises(
+        IncompatibleVersion, match="has format 3, but this release supports 1 to 2: open it with a newer release"
+    ):
         await start_and_stop(tmp_path)
 
 

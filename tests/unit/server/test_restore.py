@@ -52,7 +52,7 @@ async def test_nothing_is_restored_over_data_or_under_the_old_name(tmp_path: Pat
 async def test_a_directory_is_no_backup(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
-    with pytest.raises(StorageError, match=r"Is a directory: name a backup made by `aegis backup`"):
+    with pytest.raises(StorageError, match=r"Is a directory: give a backup file written by `aegis backup`"):
         await aegis.restore(backup.parent, tmp_path / "restored", cluster="orders-2")
 
 

@@ -69,7 +69,7 @@ def test_bytes_that_are_no_command_are_refused(data: bytes) -> None:
 
 @pytest.mark.parametrize("command_type", list(CommandType)[5:])
 def test_the_other_kinds_are_refused_with_what_to_use_instead(command_type: CommandType) -> None:
-    with pytest.raises(InvalidCommand, match=f"{command_type.value} is not offered: "):
+    with pytest.raises(InvalidCommand, match=f"{command_type.value} is not supported: "):
         Command(command_type, "a", b"")
 
 
@@ -88,5 +88,5 @@ def test_the_other_kinds_are_refused_with_what_to_use_instead(command_type: Comm
     ],
 )
 def test_their_makers_are_there_and_refuse(maker: Any) -> None:
-    with pytest.raises(InvalidCommand, match="is not offered"):
+    with pytest.raises(InvalidCommand, match="is not supported"):
         maker("anything", 1)

@@ -113,12 +113,12 @@ class SyncsElsewhere(KeyValueOnDisk):
 @pytest.mark.parametrize(
     ("careless", "sentence"),
     [
-        (ForgetsSessions, "sent again by their client|closed and opened"),
-        (ForgetsItsPosition, "the state stands there, not at"),
-        (KeepsPartsOfEntries, "leaves no effects behind"),
+        (ForgetsSessions, "retried by their client|after reopening"),
+        (ForgetsItsPosition, "the state must be at that entry, not at"),
+        (KeepsPartsOfEntries, "must leave no effects behind"),
         (FreezesLate, "as it was when `freeze` was called"),
-        (RestoresPiecemeal, "leaves the state as it was"),
-        (SyncsElsewhere, "`sync` keeps its position"),
+        (RestoresPiecemeal, "must leave the state as it was"),
+        (SyncsElsewhere, "`sync` must persist its position"),
     ],
 )
 def test_a_careless_machine_is_told_what_it_breaks(careless: type[KeyValueOnDisk], sentence: str) -> None:

@@ -210,7 +210,7 @@ def test_a_leader_logs_its_own_defaults_and_only_calls_that_all_members_can_read
 
     assert completed == encode_command(b"", 0, 0, message(CallInstance, b"k", new.add, 2))
     for own, other, node in ((new, old, "n2"), (old, new, "n1")):
-        with pytest.raises(InvalidCommand, match=f"{node}.* runs a program whose Cart has no command clear"):
+        with pytest.raises(InvalidCommand, match=f"{node}.* runs a version whose Cart has no command clear"):
             logged(own, other, message(CallInstance, b"k", new.clear))
 
 

@@ -67,8 +67,8 @@ def test_a_parameter_that_a_member_does_not_know_stays_out_unless_it_is_given() 
     with pytest.raises(InvalidCommand) as refused:
         logged(shop(with_default), shop(plain), "tea", 1, "ada")
     assert str(refused.value) == (
-        "n2 runs a program whose Shop.receive takes no `who`: start n2 with the caller's version first, or remove it "
-        "from the members if it is gone for good. Nothing was done"
+        "n2 runs a version whose Shop.receive takes no `who`: start n2 with the caller's version first, or remove it "
+        "from the members if it is permanently gone. Nothing was done"
     )
 
 
@@ -91,7 +91,7 @@ def test_a_command_that_a_member_lacks_is_refused() -> None:
         @command
         def sell(self) -> None: ...
 
-    with pytest.raises(InvalidCommand, match="n2 runs a program whose Shop has no command receive"):
+    with pytest.raises(InvalidCommand, match="n2 runs a version whose Shop has no command receive"):
         logged(shop(plain), Shop, "tea", 1)
 
 
@@ -150,7 +150,7 @@ def test_an_older_leader_says_that_it_is_what_has_to_be_upgraded() -> None:
 
     assert (
         told
-        == "n1, which leads, runs a program whose Shop.receive takes no `who`: start n1 with the caller's version first"
+        == "n1, which leads, runs a version whose Shop.receive takes no `who`: start n1 with the caller's version first"
     )
 
 
@@ -166,7 +166,7 @@ def test_commands_of_keys_and_values_are_known_likewise() -> None:
     leader.note_program("n3", describe_commands(without_put))
 
     assert same == asked
-    with pytest.raises(InvalidCommand, match="n3 runs a program whose key-value has no command Put"):
+    with pytest.raises(InvalidCommand, match="n3 runs a version whose key-value has no command Put"):
         leader.complete(asked)
     leader.set_members({"n2"})
     assert leader.complete(asked) == asked

@@ -33,10 +33,10 @@ def attribute_of(hint: Any, value: Any) -> type[StateMachine]:
 @pytest.mark.parametrize(
     ("hint", "value", "why"),
     [
-        (dict, {}, "not typed all through"),
-        (list, [], "not typed all through"),
-        (Any, 1, "not typed all through"),
-        (dict[str, Any], {}, "not typed all through"),
+        (dict, {}, "not fully typed"),
+        (list, [], "not fully typed"),
+        (Any, 1, "not fully typed"),
+        (dict[str, Any], {}, "not fully typed"),
         (defaultdict, defaultdict(), "defaultdict"),
         (OrderedDict, OrderedDict(), "OrderedDict"),
         (object, 1, "object"),
@@ -254,7 +254,7 @@ def test_an_instance_serves_one_node_only() -> None:
     store = Store()
     machine_for(store)
 
-    with pytest.raises(InvalidArgument, match="instance of its own"):
+    with pytest.raises(InvalidArgument, match="its own instance"):
         machine_for(store)
 
 
@@ -265,7 +265,7 @@ def test_machine_for_takes_what_can_be_replicated_and_nothing_else() -> None:
     assert machine_for(whole) is whole
     assert isinstance(machine_for(KeyValueMachine()), SessionMachine)
     assert isinstance(machine_for(Store()), SessionMachine)
-    with pytest.raises(InvalidArgument, match="no state machine"):
+    with pytest.raises(InvalidArgument, match="not a state machine"):
         machine_for(object())
 
 

@@ -373,7 +373,7 @@ def test_a_parameter_that_callers_could_not_give_by_name_is_refused() -> None:
         def lease(self, job: str, timeout: int = 30) -> int:
             return timeout
 
-    with pytest.raises(InvalidArgument, match="parameter timeout is what callers tell the client"):
+    with pytest.raises(InvalidArgument, match="parameter timeout is reserved for client options"):
         Node(Jobs)
 
 

@@ -78,7 +78,9 @@ def test_a_program_that_knows_no_renewed_directory_says_so_and_does_not_call_it_
     write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.renewed(42))
     monkeypatch.setattr("aegis_replication.storage.directory.FORMAT_VERSION", 1)  # as the one before was
 
-    with pytest.raises(IncompatibleVersion, match="has format 2, this program knows 1 to 1: start a later program"):
+    with pytest.raises(
+        IncompatibleVersion, match="has format 2, but this release supports 1 to 1: open it with a newer release"
+    ):
         DirectoryStorage.open(tmp_path / "data")
 
     DirectoryStorage.open(tmp_path / "other").close()  # nothing in it needs a later one
@@ -159,7 +161,7 @@ def test_a_later_format_is_refused_naming_both_versions(tmp_path: Path) -> None:
     write_identity(RealFiles(), str(tmp_path / "data"), Identity("prod", "n1", 1, FORMAT_VERSION + 1))
 
     with pytest.raises(
-        IncompatibleVersion, match=rf"has format {FORMAT_VERSION + 1}, this program knows 1 to {FORMAT_VERSION}"
+        IncompatibleVersion, match=rf"has format {FORMAT_VERSION + 1}, but this release supports 1 to {FORMAT_VERSION}"
     ):
         DirectoryStorage.open(tmp_path / "data")
 
@@ -258,7 +260,7 @@ def test_what_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
             DirectoryStorage.open(path)
         with pytest.raises(StorageError, match=str(path)):
             Inspection(path)
-    with pytest.raises(StorageError, match="check the path"):
+    with pytest.raises(StorageError, match="give the path of a directory"):
         DirectoryStorage.open(tmp_path / "file", IDENTITY)
 
 

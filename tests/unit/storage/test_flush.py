@@ -195,7 +195,7 @@ def test_a_helper_that_dies_under_a_flush_is_in_trouble(helper: HelperProcess, t
         with contextlib.suppress(FlushHelperError):  # it may be dead already
             helper.request([file.fileno()])
         wait_readable(helper)
-        with pytest.raises(FlushHelperError, match="has ended"):
+        with pytest.raises(FlushHelperError, match="has exited"):
             take_until_it_fails(helper)
 
 
@@ -208,7 +208,7 @@ def test_what_a_helper_answered_before_it_died_counts(helper: HelperProcess, tmp
         helper._process.wait()
 
     assert helper.finished() == [(number, 0)]
-    with pytest.raises(FlushHelperError, match="has ended"):
+    with pytest.raises(FlushHelperError, match="has exited"):
         helper.finished()
 
 
@@ -383,12 +383,12 @@ async def test_a_flush_aside_that_fails_ends_the_storage(disk: SlowDisk, monkeyp
 @pytest.mark.parametrize(
     ("script", "trouble"),
     [
-        ("exit 3", "has ended"),
+        ("exit 3", "has exited"),
         (
             f"exec {sys.executable} -c 'import os, sys; os.write(int(sys.argv[1]), b\"ready to flush!\")' $4",
-            "was not asked",
+            "sent an unexpected reply",
         ),
-        ("exec sleep 60", "gave no answer in 0 s"),
+        ("exec sleep 60", "didn't respond within 0 s"),
         (None, "can't be started"),
     ],
 )
@@ -502,4 +502,4 @@ async def test_without_any_python_flushes_stay_inline_and_that_is_said_once(
     disk.stall()
 
     assert disk.flusher.is_inline
-    assert caplog.text.count("there is no Python to start a flush helper with") == 1
+    assert caplog.text.count("no Python interpreter is available to start a flush helper") == 1

@@ -42,7 +42,7 @@ def test_a_full_disk_says_how_much_it_takes_and_why(lab: Lab) -> None:
     stats = lab.storage.stats()
 
     assert 50 < taken < 200
-    assert "disk/data/log: the disk is full (no space left on device): make room on it, 1 MiB or more" in stats.full
+    assert "disk/data/log: the disk is full (no space left on device): free 1 MiB or more" in stats.full
     assert stats.reserve_bytes == lab.segment_bytes
 
 
@@ -63,7 +63,7 @@ def test_what_found_no_room_is_refused_whole_and_taken_by_the_same_call_later(la
     write = LogWrite(1, 9, HardState(7, "n3"), lab.entries(taken + 1, taken + 200, term=7, size=1000))
 
     for _ in range(2):
-        with pytest.raises(DiskFull, match="make room"):
+        with pytest.raises(DiskFull, match="free 1 MiB"):
             lab.write(write)
     lab.disk.full = False
     lab.write(write)

@@ -84,8 +84,8 @@ def test_a_damaged_entry_that_a_whole_snapshot_covers_is_not_needed() -> None:
     found = verify(lab)
 
     assert [finding.severity for finding in found] == ["healed", "damage"]
-    assert found[0].message.endswith("entry 2 of group 1 isn't needed: the snapshot up to 3:2 is whole")
-    assert found[1].message.endswith("entry 3 of group 1 is known and not whole: the node asks the other members")
+    assert found[0].message.endswith("entry 2 of group 1 isn't needed: the snapshot up to 3:2 is intact")
+    assert found[1].message.endswith("entry 3 of group 1 is damaged: the node fetches it from the other members")
 
 
 def test_every_damaged_part_is_found() -> None:

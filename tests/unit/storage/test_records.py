@@ -122,7 +122,7 @@ def test_decoding_nonsense_raises_only_our_errors(type_: int, body: bytes) -> No
 
 
 def test_a_record_type_of_a_later_version_says_so() -> None:
-    with pytest.raises(IncompatibleVersion, match="a record of type 8: this program knows 1 to 7"):
+    with pytest.raises(IncompatibleVersion, match="a record of type 8: this release supports 1 to 7"):
         decode_body(8, b"")
 
 

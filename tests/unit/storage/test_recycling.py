@@ -144,7 +144,9 @@ def test_a_damaged_record_is_not_carried_forward(lab: Lab) -> None:
     lab.write(lab.append(1, 4, term=8, group=5))
     lab.disk.flip(lab.segment_path(1), 4096 + 100)
 
-    with pytest.raises(DiskFailed, match=r"0000000001\.wal: damaged at byte 4096.*entry 1 of group 5.*start this node"):
+    with pytest.raises(
+        DiskFailed, match=r"0000000001\.wal: damaged at byte 4096.*entry 1 of group 5.*restart this node"
+    ):
         write_through_segments(lab)
 
 

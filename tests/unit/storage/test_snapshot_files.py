@@ -57,7 +57,7 @@ def test_a_snapshot_of_a_later_format_is_refused_whatever_formats_directories_ha
     changed[8:10] = later.to_bytes(2, "little")
     lab.files._files[path][: head_bytes + CHECKSUM.size] = seal(bytes(changed))
 
-    with pytest.raises(IncompatibleVersion, match=f"has format {later}, this program knows 1 to {later - 1}"):
+    with pytest.raises(IncompatibleVersion, match=f"has format {later}, but this release supports 1 to {later - 1}"):
         Lab(memory=lab.files).start()
 
     receiver = Lab(memory=MemoryFiles())
@@ -361,7 +361,7 @@ def test_a_snapshot_that_a_newer_one_replaced_says_so(lab: Lab) -> None:
     lab.save(3)
     lab.save(9)
 
-    with pytest.raises(StorageError, match="a newer one has taken its place"):
+    with pytest.raises(StorageError, match="a newer one has replaced it"):
         list(lab.storage.snapshots.pieces(1, EntryId(1, 3)))
 
 

@@ -119,10 +119,10 @@ def test_a_blocking_call_on_its_own_loop_is_refused_instead_of_waiting_for_itsel
     async def careless() -> None:
         thread.call(asyncio.sleep(0))
 
-    with pytest.raises(RuntimeError, match="wait for itself"):
+    with pytest.raises(RuntimeError, match="would deadlock"):
         thread.call(careless())
     thread.stop()
-    with pytest.raises(Unavailable, match="its thread has ended"):
+    with pytest.raises(Unavailable, match="background thread has stopped"):
         thread.call(asyncio.sleep(0))
 
 

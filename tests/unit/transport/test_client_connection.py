@@ -230,7 +230,7 @@ async def test_a_node_that_is_full_is_unavailable_until_a_client_leaves(sandbox:
     port = await sandbox.clients_port(limits=PortLimits(connections=1))
     first = await sandbox.client(port.address)
 
-    with pytest.raises(Unavailable, match="n1 has 1 connections, its limit"):
+    with pytest.raises(Unavailable, match="n1 has reached its limit of 1 connections"):
         await Ear().connect(port.address)
     first.close()
     await until(lambda: not port.open_connections)

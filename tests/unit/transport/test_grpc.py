@@ -379,7 +379,9 @@ async def test_a_stranger_cannot_fill_grpc_with_unfinished_messages(
     assert port.counts["refused"] == 1
 
 
-@pytest.mark.parametrize(("role", "name", "why"), [("client", "n2", "speak as a node"), ("node", "n3", "not of 'n2'")])
+@pytest.mark.parametrize(
+    ("role", "name", "why"), [("client", "n2", "which is not a node"), ("node", "n3", "not to 'n2'")]
+)
 async def test_a_peer_needs_its_own_certificate(
     sandbox: Any, until: Any, authority: Authority, caplog: pytest.LogCaptureFixture, role: str, name: str, why: str
 ) -> None:

@@ -128,7 +128,7 @@ async def test_many_silent_connections_do_not_keep_a_peer_out(sandbox: Any, unti
 @pytest.mark.parametrize(
     ("facts", "named"),
     [
-        pytest.param({"cluster": "other"}, "cluster 'c', you belong to 'other'", id="another-cluster"),
+        pytest.param({"cluster": "other"}, "cluster 'c', but you belong to 'other'", id="another-cluster"),
         pytest.param({"target": "n3"}, "you reached n1, not 'n3'", id="meant-for-another"),
         pytest.param({"target": ""}, "you reached n1, not ''", id="meant-for-anybody"),
         pytest.param({"node": "n1"}, "two nodes are called n1", id="itself"),

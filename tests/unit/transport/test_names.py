@@ -102,12 +102,12 @@ async def test_a_client_and_its_timeout_wait_for_no_lookup(name_server: Any, unt
     name_server.silent.add("n3.test")
     await until(lambda: not NAMES.is_waiting("n3.test"))  # the lookup of an earlier test would be shared
 
-    with pytest.raises(Unavailable, match=r"no name server gave the address of n3\.test within 0\.05 s"):
+    with pytest.raises(Unavailable, match=r"the DNS lookup of n3\.test timed out after 0\.05 s"):
         await connect("n3.test:7480", timeout=0.05)
 
 
 async def test_a_name_that_cannot_be_one_is_unavailable_not_a_failure() -> None:
-    with pytest.raises(Unavailable, match="can't be the name of a host"):
+    with pytest.raises(Unavailable, match="is not a valid host name"):
         await connect(f"{'a' * 63}.{'ü' * 63}.test:7480")
 
 

@@ -99,7 +99,7 @@ async def test_a_client_trusts_only_the_node_that_the_certificate_names(sandbox,
     alice, other = certs.good("client", "alice"), Certificates(tmp_path / "other")
     ports = {
         "is not accepted": await port_with(sandbox, other.good("node", "n1")),
-        "that of node n2, not of 'n1'": await port_with(sandbox, certs.good("node", "n2"), "n2"),
+        "belongs to node n2, not to 'n1'": await port_with(sandbox, certs.good("node", "n2"), "n2"),
     }
 
     for reason, port in ports.items():
@@ -114,9 +114,9 @@ async def test_only_prefer_falls_back_to_plain_and_never_after_a_bad_certificate
     foreign = await port_with(sandbox, Certificates(tmp_path / "other").good("node", "n1", mode="prefer"))
     prefers = certs.good("client", "alice", mode="prefer")
 
-    with pytest.raises(Unavailable, match="no answer to TLS"):
+    with pytest.raises(Unavailable, match="no response to the TLS handshake"):
         await dial(plain, certs.none())
-    with pytest.raises(Unavailable, match="no answer to TLS"):
+    with pytest.raises(Unavailable, match="no response to the TLS handshake"):
         await asyncio.to_thread(Connection, plain.address, tls=certs.none(), timeout=60)
     with pytest.raises(Refused):
         await dial(foreign, prefers)
@@ -144,7 +144,7 @@ async def test_peers_one_step_apart_connect_and_encrypt_if_both_can(sandbox, cer
 async def test_a_node_says_nothing_to_a_peer_with_another_nodes_certificate(sandbox, certs, until, caplog):
     first, second = await link(sandbox, certs.good("node", "n1"), certs.good("node", "n3"), certified_as="n3")
 
-    await until(lambda: first.connected() or "that of node n3, not of 'n2'" in caplog.text)
+    await until(lambda: first.connected() or "belongs to node n3, not to 'n2'" in caplog.text)
 
     assert not first.connected()
     assert not second.accepted

@@ -75,7 +75,7 @@ class Lease:
     async def _start(self) -> None:
         """Start the lease. If there are several shards, each grants it at its first use there."""
         if self._topology is not None:
-            raise InvalidArgument("this lease was started before: call lease() again")
+            raise InvalidArgument("this lease has already been started: call lease() again")
         self._topology = await self._connect()
         if len(self._topology.layout.map) == 1:
             try:
@@ -146,7 +146,7 @@ class Lease:
     async def _end(self) -> None:
         """Stop renewing, and revoke the lease. If the revocation fails, the lease expires by itself."""
         seconds = self.remaining
-        self._why_ended, self._validity.is_ended = self._why_ended or "its block has ended", True
+        self._why_ended, self._validity.is_ended = self._why_ended or "its `with` block has ended", True
         if self._timer is not None:
             self._timer.cancel()
         if (topology := self._topology) is not None and not topology.exchange.is_closed:
@@ -156,5 +156,5 @@ class Lease:
 
     def _error(self) -> LeaseLost:
         """Return the error that explains why the lease is not valid."""
-        why = self._why_ended or _LATE if self._process == os.getpid() else "it belongs to the parent of this process"
+        why = self._why_ended or _LATE if self._process == os.getpid() else "it belongs to the parent process"
         return LeaseLost(f"{self._name} is lost ({why}): stop the work that depends on it, and acquire a new one")

@@ -38,13 +38,14 @@ class HasValue(Protocol[V_co]):
 
 
 class ObjectHandle(ObjectMethods[K_co]):
-    """One object of a cluster. `Client.crdt` makes the handle, which has the methods of the object's type to await.
+    """A handle to a CRDT object, with the methods of its type. Create one with `Client.crdt`.
 
         cart = db.crdt("cart", ORSet)
         await cart.add("tea", consistency="quorum")
         assert await cart.contains("tea")
 
-    All methods take `consistency=` and `timeout=`. Changes return None. `in` and `len` are `contains` and `length`.
+    All methods take `consistency=` and `timeout=`. Updates return None. Use `contains` and `length` instead of `in` and
+    `len`.
     """
 
     def __init__(
@@ -90,8 +91,8 @@ class ObjectHandle(ObjectMethods[K_co]):
     ) -> None:
         """Call the mutating method named `method`, and return when the update is durable on the node.
 
-        Raises OutcomeUnknown if the node dies before it answers, and NotEverywhere if the change was made but hasn't
-        reached as many nodes in time as `consistency` asks for.
+        Raises OutcomeUnknown if the node fails before it replies, and NotEverywhere if the update was applied but
+        didn't reach the nodes that `consistency` requires in time.
         """
         methods.check_change(self._kind, method)
         if (
@@ -132,7 +133,7 @@ class ObjectHandle(ObjectMethods[K_co]):
     async def changes(self: "ObjectHandle[HasValue[V]]", *, timeout: float | None = None) -> AsyncGenerator[V, None]:
         """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest.
 
-        Raises Unavailable if no node can be asked for `timeout` seconds.
+        Raises Unavailable if no node is reachable for `timeout` seconds.
         """
         shown = await self._ask("value", (), {}, None, timeout)
         yield unpack(shown.result)

@@ -60,7 +60,7 @@ class Connection:
                 self.socket = self._connect(NAMES.find_within(host.strip("[]"), timeout), int(port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
-            raise Unavailable(f"no node answers at {address} ({error}): is it running there?") from None
+            raise Unavailable(f"no node responds at {address} ({error}): is it running there?") from None
         self._received = bytearray()
         self._request = 0
         hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster)
@@ -75,7 +75,7 @@ class Connection:
             except LimitExceeded:
                 check_not_http2(self._received)
                 raise ProtocolError(
-                    f"{address} doesn't speak as a node does: is this port the right one?" + proxy_hint(self._received)
+                    f"{address} doesn't speak the aegis protocol: check the port" + proxy_hint(self._received)
                 ) from None
             self.hello = wire.decode_hello(packet[0], packet[1:])
             if self.hello.refusal:
@@ -123,7 +123,7 @@ class Connection:
             except OSError as error:
                 if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
                     raise failure from None
-                raise Unavailable(f"the node gave no answer ({self._stream_error or error})") from None
+                raise Unavailable(f"the node didn't respond ({self._stream_error or error})") from None
             if not data:
                 raise Unavailable(self._stream_error or "the node closed the connection")
             self._received += data
@@ -204,5 +204,5 @@ def ask_overview(
     with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.MANAGE, encode_management(Describe()))
     if status != wire.OK:
-        raise Unavailable(f"the node at {address} doesn't lead the catalog any more, or is busy: ask again")
+        raise Unavailable(f"the node at {address} is no longer the catalog's leader, or is busy: try again")
     return msgspec.convert(answer, ShardOverview)

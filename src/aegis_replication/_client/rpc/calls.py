@@ -274,10 +274,10 @@ def unanswered(call: Call, why: str) -> AegisError:
     if call.is_changing and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
-        return DeadlineExceeded(f"{call.what}: {call.link.address} gave no answer: {why}")
+        return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
     if call.backpressure is not None:
         return type(call.backpressure)(f"{call.what}: {why}; {call.backpressure}")
-    last_error = "there was no connection to it yet" if call.sender is None else call.sender.last_error
+    last_error = "no connection to it has been established yet" if call.sender is None else call.sender.last_error
     return Unavailable(f"{call.what}: {why}; {last_error}")
 
 

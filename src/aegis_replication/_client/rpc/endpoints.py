@@ -19,7 +19,9 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
     if not isinstance(text, str):
         raise InvalidArgument(f"addresses {text!r}: give text such as 'aegis://n1:7480,n2:7480'")
     if "@" in text:
-        raise InvalidArgument("an address takes no user or token before '@': give --token-file, or token= in Python")
+        raise InvalidArgument(
+            "an address must not contain a user or token before '@': use --token-file, or token= in Python"
+        )
     scheme, separator, rest = text.partition("://")
     if separator and (not scheme or scheme not in SCHEMES):
         raise InvalidArgument(f"{text!r}: {scheme}:// is not supported; give aegis://host:port,host:port, or grpc://")

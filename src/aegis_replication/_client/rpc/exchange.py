@@ -104,9 +104,9 @@ class Exchange:
             self.loop = running
             self.has_loop = True
         elif self.loop is not running:
-            raise InvalidArgument("this client was used on another event loop before: make one for each loop")
+            raise InvalidArgument("this client was already used on another event loop: create one client for each loop")
         if self.is_closed:
-            raise Unavailable("this client is closed: make a new one")
+            raise Unavailable("this client is closed: create a new one")
         return running
 
     def new_call(
@@ -119,7 +119,7 @@ class Exchange:
         """
         running = self.check_usable()
         if len(self.calls) >= CALLS_MAX and not is_internal:
-            raise Overloaded(f"{CALLS_MAX:,} calls wait in this client already: send again later")
+            raise Overloaded(f"{CALLS_MAX:,} calls are already pending in this client: try again later")
         now = running.time()
         number = self._next_number
         self._next_number = number + 1
@@ -137,11 +137,11 @@ class Exchange:
             self.end(call)
             return
         if call.is_unsure and call.asked is OPEN_SESSION:
-            self.fail(call, unanswered(call, "its answer was lost"))
+            self.fail(call, unanswered(call, "its reply was lost"))
             return
         kind = wire.REQUESTS[call.kind]
         if kind.feature and not (hello := link.connection.hello).features & kind.feature.bit:
-            why = f"{hello.node} runs a program that knows no {kind.feature.name}: upgrade it first"
+            why = f"{hello.node} runs a version that doesn't support {kind.feature.name}: upgrade it first"
             self.fail(call, ChangeRefused(why))
             return
         call.link = link

@@ -36,5 +36,5 @@ class ClusterIdentity:
             return
         raise Refused(
             f"{address} belongs to {other}, unlike the first node that this client reached: check the addresses, and "
-            "make a new client"
+            "create a new client"
         )

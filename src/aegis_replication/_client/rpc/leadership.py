@@ -84,7 +84,9 @@ class Leadership:
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Record the leader hint in `body`, a NOT_LEADER reply."""
         leader, address = named_leader(body)
-        self.last_error = f"{link.address} doesn't lead" + (f", {leader} does" if leader else ", and knows no leader")
+        self.last_error = f"{link.address} is not the leader" + (
+            f", {leader} does" if leader else ", and knows no leader"
+        )
         if address and address != link.address and self.leader in (None, link):
             self._hint = address
 
@@ -230,7 +232,7 @@ class Leadership:
         """Adopt `successor` as the leader, unless `leader` has already been replaced."""
         self._term = term
         if self.leader is leader and self._exchange.links.has(successor):
-            self.last_error = f"{leader.address} was silent, and {successor.address} leads"
+            self.last_error = f"{leader.address} was unresponsive, and {successor.address} is the leader"
             self.leader = successor
             self._on_successor(leader, successor)
 

@@ -51,7 +51,9 @@ def reading_of(consistency: str | None, replica: str, max_staleness: float | Non
     if replica == LEADER and max_staleness is None:
         return None if consistency is None else READINGS[consistency]
     if consistency in (ONE, ALL):
-        raise InvalidArgument(f"consistency = {consistency!r} says who answers: leave out replica= and max_staleness=")
+        raise InvalidArgument(
+            f"consistency = {consistency!r} determines which node serves the read: omit replica= and max_staleness="
+        )
     if max_staleness is None:
         return Reading(0)
     seconds = real_number(max_staleness)
@@ -66,8 +68,7 @@ def check_writing(consistency: str | None) -> None:
     """Raise LevelNotSupported unless writes can have this level; None stands for the cluster's default."""
     if consistency not in (None, QUORUM, LINEARIZABLE, ALL):
         raise LevelNotSupported(
-            f"consistency = {consistency!r}: writes have the levels 'quorum' and 'all'; none is acknowledged by less "
-            "than a majority"
+            f"consistency = {consistency!r}: writes have the levels 'quorum' and 'all'; every write needs a majority"
         )
 
 

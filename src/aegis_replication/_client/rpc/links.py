@@ -70,7 +70,9 @@ class Link:
     def check_node(self, node: NodeId) -> None:
         """Raise Unavailable unless the link leads to `node`. A load balancer may have chosen another node."""
         if self.node != node:
-            raise Unavailable(f"{self.address} leads to {self.node}, not to {node}: check what {node} advertises")
+            raise Unavailable(
+                f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises"
+            )
 
 
 class Links:
@@ -183,7 +185,7 @@ class Links:
     def _check_open(self) -> None:
         """Raise Unavailable after `close`."""
         if self._is_closed:
-            raise Unavailable("this client is closed: make a new one")
+            raise Unavailable("this client is closed: create a new one")
 
     def _verify(self, link: Link) -> None:
         """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""

@@ -33,7 +33,7 @@ class LocalDialer:
         found = self._local_ports.get(address)
         if found is None:
             if self._beyond is None or ":" not in address:
-                raise Unavailable(f"{address} isn't running in this program")
+                raise Unavailable(f"{address} isn't running in this process")
             return await self._beyond.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
         if found.loop is asyncio.get_running_loop():
             return await found.port.connect(CLIENT_HELLO, on_replies=on_replies, on_lost=on_lost)
@@ -82,7 +82,7 @@ class _CrossingConnection:
                 self._far = await asyncio.wrap_future(crossing)
         except TimeoutError:
             raise Unavailable(
-                f"{self.hello.node} gave no answer within {timeout:g} s: its event loop is busy"
+                f"{self.hello.node} didn't respond within {timeout:g} s: its event loop is busy"
             ) from None
         self.hello = self._far.hello
         return self

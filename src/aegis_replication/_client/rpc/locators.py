@@ -70,7 +70,7 @@ class HomeLocator:
             self.group = CATALOG_GROUP
         group = report.get("groups", {}).get(str(self.group), {})
         leader = group.get("leader")
-        text = why_leaderless(report) if leader is None else f"says that {leader} leads"
+        text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
         term = int(group.get("term", 0))
         return link, Claim(group.get("role") == "leader", term, known_addresses(report).get(leader), text)
 
@@ -106,11 +106,11 @@ class ShardLocator:
         except Declined as declined:
             if declined.status == wire.MOVED:
                 self.on_missed()
-                return declined.link, Claim(False, text="has no copy")
+                return declined.link, Claim(False, text="has no replica")
             if declined.status != wire.NOT_LEADER:
                 raise
             leader, leader_address = named_leader(declined.body)
-            text = f"says that {leader} leads" if leader else "knows no leader"
+            text = f"reports {leader} as the leader" if leader else "knows no leader"
             return declined.link, Claim(False, 0, leader_address, text)
         return link, Claim(True, decode_members(body).term)
 

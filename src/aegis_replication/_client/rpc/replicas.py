@@ -26,7 +26,7 @@ CONNECT_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 0.5  # within which a replica has to answer before another one is asked
 PAUSE_SECONDS: Final = 0.02  # linear backoff step; the delay is capped at 8 steps
 
-_REFUSALS: Final = {wire.NOT_LEADER: " knows no leader", wire.MOVED: " has no copy"}
+_REFUSALS: Final = {wire.NOT_LEADER: " knows no leader", wire.MOVED: " has no replica"}
 
 Answer = tuple[int, bytes]  # status and body
 
@@ -70,7 +70,7 @@ class Replicas:
         if self._refusal is not None:
             raise self._refusal()
         if len(self._waiting) >= READS_MAX:
-            raise Overloaded(f"{READS_MAX:,} reads wait in this client already: send again later")
+            raise Overloaded(f"{READS_MAX:,} reads are already pending in this client: try again later")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         body = locator.generation + wire.encode_read(staleness_ms, query)
@@ -80,7 +80,7 @@ class Replicas:
             if self._refusal is not None:
                 raise self._refusal()
             if self._is_closed:
-                raise Unavailable("this client is closed: make a new one")
+                raise Unavailable("this client is closed: create a new one")
             address = self._choose(locator) if at is None else self.links.addresses().get(*at)
             try:
                 link = await self.links.get(address, min(left, CONNECT_SECONDS))
@@ -140,7 +140,7 @@ class Replicas:
             async with asyncio.timeout(seconds):
                 return await future
         except TimeoutError:
-            raise Unavailable(f"{link.address} gave no answer for {seconds:.1f} s") from None
+            raise Unavailable(f"{link.address} didn't respond for {seconds:.1f} s") from None
         finally:
             del self._waiting[number]
 

@@ -103,7 +103,7 @@ class Router:
             self._leave(link)
         elif status == wire.MOVED:  # the session has moved with the shard, so the call keeps its place in it
             self._waiting.append(call)
-            self._leadership.last_error = f"{link.address} says that it has moved"
+            self._leadership.last_error = f"{link.address} reports that it has moved"
             self._locator.on_missed()
             self._start_pause()
             self._leave(link)

@@ -151,7 +151,9 @@ class RouteTable:
         """Note the addresses in `routes`, and their map unless a newer one is known."""
         found = ShardMap(routes.strategy, routes.shards)
         if self.map is not None and not _are_of_one_cluster(found, self.map):
-            why = f"{address} has other shards than the cluster had at this client's first call: make a new client"
+            why = (
+                f"{address} has different shards than the cluster had at this client's first call: create a new client"
+            )
             self._exchange.refuse(partial(Refused, why))
             return
         if (len(found), routes.revision) >= (len(self.map or ()), self._revision):

@@ -21,18 +21,18 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
     @property
     def node(self) -> NodeId | None:
-        """The node's name, such as "n1"; None when it gave no answer."""
+        """The node's name, such as "n1"; None if the node didn't respond."""
         return self.report.get("node")
 
     @property
     def role(self) -> str:
-        """The node's role: "leader", "follower", "candidate" ...; "unreachable" when it gave no answer."""
+        """The node's role, such as "leader", "follower" or "candidate"; "unreachable" if the node didn't respond."""
         group: dict[str, str] = next(iter(self.report.get("groups", {}).values()), {})
         return group.get("role", "unreachable")
 
     @property
     def object_count(self) -> int:
-        """How many CRDT objects the node holds; 0 when it gave no answer."""
+        """The number of CRDT objects on the node; 0 if the node didn't respond."""
         return int(self.report.get("objects", {}).get("count", 0))
 
     @property

@@ -37,7 +37,7 @@ def read_token(path: str, setting: str) -> str:
         with open(path, "rb") as file:
             mode, content = os.fstat(file.fileno()).st_mode, file.read(_FILE_BYTES_MAX)
     except OSError as error:
-        raise ConfigError(f"{setting}: cannot be read ({error.strerror}): name a file that holds a token") from None
+        raise ConfigError(f"{setting}: cannot be read ({error.strerror}): give a file that contains a token") from None
     check_private(mode, setting)
     return token_bytes(decode_text(content), f"the content of {setting}").decode()
 
@@ -55,8 +55,8 @@ class Login:
         """Raise Refused if the token could reach `address` over an unencrypted network connection."""
         if self.token and not self.may_leave and not is_loopback(parse_address(address, what="address")):
             raise Refused(
-                f"{address}: the token would cross the network unencrypted: use TLS, or in a network that you trust "
-                "say --insecure (insecure=True)"
+                f"{address}: the token would cross the network unencrypted: use TLS, or pass --insecure "
+                "(insecure=True) on a trusted network"
             )
 
     def log_in(self, link: Link) -> None:

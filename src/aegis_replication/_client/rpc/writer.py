@@ -132,11 +132,11 @@ class Writer:
         assert session is not None, f"call {call.number} has no session that could expire"
         session.expire()
         if call.is_unsure:
-            why = "the cluster has forgotten this client's session, and an earlier attempt may have been applied"
+            why = "this client's session has expired, and an earlier attempt may have been applied"
             self._exchange.fail(call, OutcomeUnknown(call.what, why))
             return
         if type(call.asked) is Commit:  # under another sequence it could commit what has been settled as abandoned
-            self._exchange.fail(call, ReservationLost(f"{call.what}: the cluster has forgotten this client's session"))
+            self._exchange.fail(call, ReservationLost(f"{call.what}: this client's session has expired"))
             return
         session.on_answered(call.sequence)
         call.session = None

@@ -69,7 +69,7 @@ class Commits:
                 if (key := coordinator.reserved_key) is not None:
                     raise KeyReserved(key)
                 if asyncio.get_running_loop().time() >= deadline:
-                    raise Unavailable(f"{name}: timed out behind other transactions, and wrote nothing: try again")
+                    raise Unavailable(f"{name}: timed out waiting for other transactions, and wrote nothing: try again")
         finally:
             self._slots.release()
         if result and groups[coordinator.anchor].is_level_all(consistency):
@@ -90,7 +90,9 @@ class Commits:
             async with asyncio.timeout_at(deadline):
                 await self._slots.acquire()
         except TimeoutError:
-            raise Overloaded(f"{name}: timed out behind other commits of this client: send fewer at a time") from None
+            raise Overloaded(
+                f"{name}: timed out waiting for other commits of this client: send fewer at a time"
+            ) from None
 
     async def _attempt(
         self, groups: Mapping[GroupId, Group], coordinator: Coordinator, deadline: float, name: str

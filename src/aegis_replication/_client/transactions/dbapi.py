@@ -70,11 +70,11 @@ class DbApiResource:
         self._sessions[xid] = session
 
     async def commit(self, xid: str) -> None:
-        """Commit `xid` unless it is finished already."""
+        """Commit `xid` unless it is already finished."""
         await self._finish("tpc_commit", xid)
 
     async def rollback(self, xid: str) -> None:
-        """Roll back `xid` unless it is finished already."""
+        """Roll back `xid` unless it is already finished."""
         await self._finish("tpc_rollback", xid)
 
     async def release(self, xid: str) -> None:

@@ -55,7 +55,7 @@ class Enlistment:
         async with self._lock:
             branch = self._branches.get(calls.name) or await self._begin(calls)
         if branch.calls.resource is not resource:
-            raise InvalidArgument(f"another resource named {calls.name} is enlisted already: give each its own name")
+            raise InvalidArgument(f"another resource named {calls.name} is already enlisted: give each its own name")
         return branch.handle
 
     async def _begin(self, calls: ResourceCalls) -> Branch:

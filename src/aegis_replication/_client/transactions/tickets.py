@@ -57,7 +57,7 @@ class Ticket:
             standings = [*map(_STANDING.decode, await asyncio.gather(*replies))]
             for shard, standing in zip(shards, standings, strict=True):
                 if not standing.since_us:
-                    raise AegisError("the leader takes no reservations")
+                    raise AegisError("the leader doesn't support reservations")
                 self._since_us = standing.since_us
                 for key, item in zip(parts[shard].read, standing.values, strict=False):
                     self.values[key] = None if item is None else KeyValue(key, item.value, item.version)

@@ -66,7 +66,7 @@ class Mirror(Mapping[Any, bytes]):
 
     async def __aenter__(self) -> Self:
         if self._task is not None:
-            raise InvalidArgument("this mirror was started before: call mirror() again")
+            raise InvalidArgument("this mirror has already been started: call mirror() again")
         watch = await self._load()
         self._error = None
         self._changed.clear()
@@ -89,7 +89,7 @@ class Mirror(Mapping[Any, bytes]):
         """Raise unless the mirror still follows the cluster."""
         self._contents()
         if self._task is None or self._task.done():
-            raise Unavailable("this mirror or its client is closed: make a new one")
+            raise Unavailable("this mirror or its client is closed: create a new one")
 
     async def _load(self) -> Watch:
         """Replace the contents by the current keys, and return the watch that continues from them."""

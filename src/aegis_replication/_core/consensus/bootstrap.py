@@ -75,9 +75,9 @@ class Bootstrap:
         if self.is_over or not self.holders:
             return ""
         return (
-            f"its directory is new, and {', '.join(sorted(self.holders))} held entries of this cluster already: it "
-            "begins nothing and waits for their leader. If its own directory was lost, remove the node and add it "
-            "again; if the wrong one is mounted, stop the node and mount the right one"
+            f"its data directory is new, but {', '.join(sorted(self.holders))} already had entries of this cluster: "
+            "it waits for their leader instead of bootstrapping. If its directory was lost, remove the node and add "
+            "it again; if the wrong one is mounted, stop the node and mount the right one"
         )
 
     def may_begin(self, now_ms: float) -> bool:

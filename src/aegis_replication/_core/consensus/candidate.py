@@ -65,7 +65,7 @@ class Campaign(Role):
             self.deadline_ms = state.draw_election_deadline()
             return None
         if not voting.may_lead(state):
-            return to_follower(None, "is no voter any more")
+            return to_follower(None, "is no longer a voter")
         why = f"no majority in time: {self.score()}"
         return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
 

@@ -173,8 +173,8 @@ class _Draft:
         voters = len(self.voters) + promised
         if voters > VOTERS_MAX or len(self.members) > MEMBERS_MAX:
             raise InvalidArgument(
-                f"{voters} voters and {len(self.members)} members: at most {VOTERS_MAX} and {MEMBERS_MAX}; "
-                "remove some first"
+                f"{voters} voters and {len(self.members)} members exceed the limits of {VOTERS_MAX} and "
+                f"{MEMBERS_MAX}: remove some first"
             )
 
     def finish(self, *, joint: bool) -> Configuration:
@@ -220,11 +220,11 @@ def _add(draft: _Draft, change: AddLearner) -> None:
     if node in draft.voters:
         if change.incarnation and known and change.incarnation != known:
             raise MemberExists(
-                f"{node} is a voter with another data directory ({known:016x}, not {change.incarnation:016x}): what it "
-                f"promised there is forgotten. Remove it first (aegis node remove {node}), then add it"
+                f"{node} is a voter with another data directory ({known:016x}, not {change.incarnation:016x}), so its "
+                f"votes and log are lost. Remove it first (aegis node remove {node}), then add it"
             )
         if not change.promote:
-            raise MemberExists(f"{node} is a voter already: demote it if it is to be a learner")
+            raise MemberExists(f"{node} is already a voter: demote it to make it a learner")
         draft.set_address(node, change.address)
         return
     draft.learners.add(node)
@@ -271,23 +271,24 @@ def _replace(draft: _Draft, change: Replace) -> None:
     old, new = change.old, node_id(change.new)
     if old == new:
         raise InvalidArgument(
-            f"{old} can't take its own place: give the new node another name, or remove {old} and add it again"
+            f"{old} can't replace itself: give the new node another name, or remove {old} and add it again"
         )
     if old not in draft.voters:
         if new in draft.voters and old not in draft.learners:
             return  # done already
-        raise UnknownMember(f"{old} is not a voter: there is no place to take")
+        raise UnknownMember(f"{old} is not a voter, so it can't be replaced")
     if new in draft.voters:
         raise MemberExists(
-            f"{new} is a voter already, so there would be one less: replace {old} by a new node, or remove it (aegis "
-            f"node remove {old})"
+            f"{new} is already a voter: replace {old} with a new node, or remove it (aegis node remove {old})"
         )
     other = [learner for learner, place in draft.promotions.items() if place == old and learner != new]
     if other:
-        raise MemberExists(f"{other[0]} is about to take the place of {old}: remove {other[0]} first, or let it")
+        raise MemberExists(
+            f"{other[0]} is about to replace {old}: remove {other[0]} first, or wait for the replacement"
+        )
     place = draft.promotions.get(new)
     if place and place != old:
-        raise MemberExists(f"{new} is about to take the place of {place}: remove {new} first, or let it")
+        raise MemberExists(f"{new} is about to replace {place}: remove {new} first, or wait for the replacement")
     _add(draft, AddLearner(new, change.address, change.incarnation))
     draft.promotions[new] = old
 

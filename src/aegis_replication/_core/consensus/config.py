@@ -34,63 +34,107 @@ class Setting(NamedTuple):
 
 
 class RaftConfig:
-    """One replica's settings. Immutable; `replace` and the `with_...` methods return a changed copy.
+    """The immutable settings of one replica. `replace` and the `with_...` methods return a changed copy.
 
     >>> RaftConfig(node_id=1, peers=[2, 3], election_timeout=(150, 300), heartbeat_interval=50).voters
     ('1', '2', '3')
 
-    `peers` is a list of ids, or a mapping of ids to "host:port"; it may name this node too. An election timeout given
-    as one number T stands for T to 2 T. Raises ConfigError for a value that can't work.
+    `peers` is a list of ids, or a mapping of ids to "host:port"; it may include this node. An election timeout given as
+    one number T stands for T to 2 T. Raises ConfigError for an invalid value.
     """
 
     node_id: NodeId
     peers: tuple[NodeId, ...]  # the other voters, sorted
     addresses: dict[NodeId, str]  # "host:port" of each node that was given with one
     election_timeout_min_ms: Annotated[
-        float, Setting("ms", "shortest silence before an election", in_file=InFile(2, 600_000))
+        float,
+        Setting(
+            "ms",
+            "the minimum time without contact from a leader before a node starts an election",
+            in_file=InFile(2, 600_000),
+        ),
     ]
     election_timeout_max_ms: Annotated[
-        float, Setting("ms", "longest silence before an election", in_file=InFile(2, 600_000))
+        float,
+        Setting(
+            "ms",
+            "the maximum time without contact from a leader before a node starts an election",
+            in_file=InFile(2, 600_000),
+        ),
     ]
     heartbeat_interval_ms: Annotated[
-        float, Setting("ms", "how often an idle leader is heard", in_file=InFile(1, 60_000))
+        float, Setting("ms", "the interval between a leader's heartbeats", in_file=InFile(1, 60_000))
     ]
     # A single entry always goes, however many commands it has.
-    max_entries_per_request: Annotated[int, Setting("commands", "commands in one append, about", in_file=InFile(1))]
+    max_entries_per_request: Annotated[
+        int, Setting("commands", "the approximate maximum number of commands in one append request", in_file=InFile(1))
+    ]
     # A single entry always goes, however large it is.
-    append_bytes_max: Annotated[int, Setting("bytes", "one append")]
-    inflight_bytes_max: Annotated[int, Setting("bytes", "sent to one follower and not yet acknowledged")]
+    append_bytes_max: Annotated[int, Setting("bytes", "the maximum size of one append request")]
+    inflight_bytes_max: Annotated[
+        int, Setting("bytes", "the maximum size of the entries sent to one follower and not yet acknowledged")
+    ]
     # Backpressure: a leader refuses commands beyond either limit. A single command is always accepted.
     max_uncommitted_bytes: Annotated[
-        int, Setting("bytes", "commands taken and not yet on a majority", in_file=InFile(MEBIBYTE))
+        int,
+        Setting(
+            "bytes",
+            "the maximum size of uncommitted commands, above which a leader rejects writes",
+            in_file=InFile(MEBIBYTE),
+        ),
     ]
     max_unapplied_bytes: Annotated[
-        int, Setting("bytes", "commands committed and not yet carried out", in_file=InFile(MEBIBYTE))
+        int,
+        Setting(
+            "bytes",
+            "the maximum size of committed but unapplied commands, above which a leader rejects writes",
+            in_file=InFile(MEBIBYTE),
+        ),
     ]
     # A snapshot is made after so many commands or so many bytes, whichever comes first. Nodes with a configuration file
     # go by bytes: their count is for machines with few, small, expensive commands.
     snapshot_threshold: Annotated[
-        int, Setting("commands", "commands applied between snapshots", in_file=InFile(1, default=1_000_000))
+        int,
+        Setting(
+            "commands", "the number of applied commands that triggers a snapshot", in_file=InFile(1, default=1_000_000)
+        ),
     ]
-    snapshot_log_bytes: Annotated[int, Setting("bytes", "log written between snapshots", in_file=InFile(65_536))]
+    snapshot_log_bytes: Annotated[
+        int, Setting("bytes", "the size of newly written log entries that triggers a snapshot", in_file=InFile(65_536))
+    ]
     snapshot_bytes_per_second: Annotated[
-        int, Setting("bytes/s", "snapshots sent to other nodes, all together; 0: no limit", 0, in_file=InFile(0))
+        int,
+        Setting(
+            "bytes/s", "the total rate limit for sending snapshots to other nodes; 0: no limit", 0, in_file=InFile(0)
+        ),
     ]
     # For followers a little behind, the log keeps so many entries below a snapshot, or as many as fit into so many
     # bytes, whichever is less.
-    trailing_entries: Annotated[int, Setting("entries", "kept in the log below a snapshot", 0)]
-    trailing_bytes: Annotated[int, Setting("bytes", "kept in the log below a snapshot", 0)]
-    pre_vote: Annotated[bool, Setting("", "ask whether an election could be won before starting one (thesis §9.6)")]
+    trailing_entries: Annotated[
+        int, Setting("entries", "the maximum amount of log kept before a snapshot, for followers that lag slightly", 0)
+    ]
+    trailing_bytes: Annotated[
+        int, Setting("bytes", "the maximum amount of log kept before a snapshot, for followers that lag slightly", 0)
+    ]
+    pre_vote: Annotated[
+        bool, Setting("", "whether a node checks that it could win an election before it starts one (thesis §9.6)")
+    ]
     # With it, voters also refuse their votes while they hear a leader (§6).
-    check_quorum: Annotated[bool, Setting("", "a leader that hears no majority steps down")]
+    check_quorum: Annotated[bool, Setting("", "whether a leader steps down when it loses contact with a majority")]
     priority: Annotated[
-        int, Setting("points", "leadership goes to the highest; 0: never to this node", 0, in_file=InFile(0, 1000))
+        int,
+        Setting(
+            "points",
+            "the election priority; the caught-up voter with the highest priority leads; 0: lead only as a last resort",
+            0,
+            in_file=InFile(0, 1000),
+        ),
     ]
     format_highest: Annotated[
         int,
         Setting(
             "",
-            "newer formats are not used, so that an older program can come back",
+            "the highest entry format that this node uses; lower it to keep a downgrade possible",
             in_file=InFile(1, FORMAT_HIGHEST),
         ),
     ]
@@ -156,36 +200,36 @@ class RaftConfig:
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
-        """This node and its peers, sorted."""
+        """The ids of this node and its peers, sorted."""
         return tuple(sorted((self.node_id, *self.peers)))
 
     def configuration(self) -> Configuration:
-        """The first configuration of a new group with these members."""
+        """Return the initial configuration of a new group with these members."""
         return make_configuration(self.voters, addresses=self.addresses)
 
     def check_format(self, format: int, group: GroupId) -> None:
         """Raise IncompatibleVersion if this node can't read and write `format`, which `group` writes."""
         if format > self.format_highest:
             raise IncompatibleVersion(
-                f"{self.node_id}: group {group} writes format {format}, this node may use formats up to "
-                f"{self.format_highest} (its program knows {FORMAT_LOWEST} to {FORMAT_HIGHEST}): start a program that "
-                "knows it, and without a lower format_highest; there is no way back"
+                f"{self.node_id}: group {group} writes format {format}, but this node supports formats only up to "
+                f"{self.format_highest} (its release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}): upgrade the node, "
+                "or raise its format_highest; a group's format can't be lowered"
             )
 
     def replace(self, **changes: Any) -> "RaftConfig":
-        """A copy with these arguments of the constructor changed; validated as a new one is."""
+        """Return a validated copy with the given constructor arguments changed."""
         return RaftConfig(**{**self._arguments(), **changes})
 
     def with_election_timeout(
         self, least: Duration | tuple[Duration, Duration], most: Duration | None = None
     ) -> "RaftConfig":
-        """A copy with this election timeout: one duration T (T to 2 T), a pair, or two durations."""
+        """Return a copy with this election timeout: one duration T (meaning T to 2 T), a pair, or two durations."""
         if most is None:
             return self.replace(election_timeout=least, election_timeout_min=None, election_timeout_max=None)
         return self.replace(election_timeout=None, election_timeout_min=least, election_timeout_max=most)
 
     def with_heartbeat_interval(self, interval: Duration) -> "RaftConfig":
-        """A copy with this heartbeat interval."""
+        """Return a copy with this heartbeat interval."""
         return self.replace(heartbeat_interval=interval)
 
     def _arguments(self) -> dict[str, Any]:
@@ -199,7 +243,7 @@ class RaftConfig:
         return values
 
     def __setattr__(self, name: str, value: object) -> None:
-        raise AttributeError(f"a RaftConfig doesn't change: use replace({name}=...) for a changed copy")
+        raise AttributeError(f"a RaftConfig is immutable: use replace({name}=...) for a changed copy")
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, RaftConfig):
@@ -277,7 +321,7 @@ def _count(name: str, value: Any) -> int:
 def _format(value: Any) -> int:
     """Return `value` if this program knows that format. Raises ConfigError."""
     if isinstance(value, bool) or not isinstance(value, int) or not FORMAT_LOWEST <= value <= FORMAT_HIGHEST:
-        known = f"this program knows formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
+        known = f"this release supports formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
         raise ConfigError(f"format_highest = {value!r}: {known}; try {FORMAT_HIGHEST}")
     return value
 

@@ -214,12 +214,12 @@ class ConfigurationStack:
         if introduction.format_highest < self.current.format:
             return PeerRefusal(
                 Cause.FORMAT,
-                f"{node} knows formats up to {introduction.format_highest}, this group writes format "
-                f"{self.current.format}: start {node} with a program that knows it, and without a lower format_highest",
+                f"{node} supports formats up to {introduction.format_highest}, but this group writes format "
+                f"{self.current.format}: upgrade {node}, or raise its format_highest",
             )
         if self.current.access and not introduction.features & CHECKS_ACCESS:
             return PeerRefusal(
-                Cause.FORMAT, f"this cluster has users, and the program of {node} would admit everybody: upgrade it"
+                Cause.FORMAT, f"this cluster has users, but {node} runs a version without access control: upgrade it"
             )
         if introduction.configuration > self.newest:
             return None
@@ -227,9 +227,9 @@ class ConfigurationStack:
         if known is not None and incarnation != known:
             return PeerRefusal(
                 Cause.DIRECTORY,
-                f"{node} is known with data directory {known:016x}, this one is {incarnation:016x}: a directory made "
-                f"anew has forgotten its votes. Remove {node} and add it again (aegis node remove {node}), or give "
-                "the new node another name",
+                f"{node} is known with data directory {known:016x}, but now has {incarnation:016x}: a new directory "
+                f"doesn't have the node's earlier votes. Remove {node} and add it again (aegis node remove {node}), "
+                "or give the new node another name",
             )
         if self.members and node not in self.members:
             named = ", ".join(sorted(self.members))

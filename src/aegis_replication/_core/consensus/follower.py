@@ -176,7 +176,9 @@ class Follower(Role):
         last = log.last if message.previous.index < log.last_index else None  # only an overlap can truncate the log
         log.adopt(message.previous, message.entries)
         if last is not None and log.term_at(last.index) != last.term:
-            state.note_change(f"its entries up to {last.term}:{last.index} gave way to those of leader {state.leader}")
+            state.note_change(
+                f"its entries up to {last.term}:{last.index} were overwritten by those of leader {state.leader}"
+            )
         stack = state.configurations
         if stack.has_several:
             stack.roll_back(log)
@@ -280,12 +282,12 @@ class Follower(Role):
         if not voting.may_lead(state) or state.is_full:
             state.send(source, message)  # it could take no writes: the leader is to go on at once
             return None
-        return to_candidate(f"leader {source} handed over", force=True)
+        return to_candidate(f"leader {source} transferred leadership", force=True)
 
     def on_deadline(self) -> Transition | None:
         """Ask to lead: no leader was heard, and no vote given, for an election timeout (§5.2)."""
         state = self.state
-        why = f"no word from leader {state.leader}" if state.leader is not None else "no leader in sight"
+        why = f"lost contact with leader {state.leader}" if state.leader is not None else "no known leader"
         if voting.holds_votes(state):  # also from itself
             self.deadline_ms = voting.draw_held_deadline(state)
             return None
@@ -343,7 +345,7 @@ def _check_entries(previous: EntryId, entries: Sequence[Entry], term: int) -> li
     for entry in entries:
         index += 1
         if entry.index != index or not last_term <= entry.term <= term:
-            raise ProtocolError(f"entry {entry.id} where index {index} of terms {last_term} to {term} must follow")
+            raise ProtocolError(f"got entry {entry.id}, expected index {index} with a term from {last_term} to {term}")
         last_term = entry.term
         if entry.kind == CONFIGURATION:
             configurations.append((entry.id, decode_configuration(entry.payload)))

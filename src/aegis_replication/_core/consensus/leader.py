@@ -105,7 +105,7 @@ class Leader(Role):
         """
         state = self.state
         if self.leadership_transfer is not None:
-            raise Overloaded(f"the leader hands over to {self.leadership_transfer.target}: propose again in a moment")
+            raise Overloaded(f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly")
         if kind != CONFIGURATION:
             format = state.configurations.current.format
             return state.log.append_new(state.term, kind, payload, count=count, stamp=stamp, format=format)
@@ -136,7 +136,9 @@ class Leader(Role):
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
         """Append the first configuration on the way to `change`; None when it is so already (thesis §4.1)."""
         if self.leadership_transfer is not None:
-            raise ChangePending(f"the leader hands over to {self.leadership_transfer.target}: ask again in a moment")
+            raise ChangePending(
+                f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
+            )
         wanted = self.membership.decide(change, joint=joint)
         return None if wanted is None else self._append(wanted)
 
@@ -176,10 +178,12 @@ class Leader(Role):
     def _check_change(self) -> None:
         """Raise ChangePending while no configuration may be appended."""
         if self.leadership_transfer is not None:
-            raise ChangePending(f"the leader hands over to {self.leadership_transfer.target}: ask again in a moment")
+            raise ChangePending(
+                f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
+            )
         refusal = self.membership.change_refusal()
         if refusal:
-            raise ChangePending(f"one change at a time: {refusal}; ask again in a moment")
+            raise ChangePending(f"only one membership change at a time: {refusal}; try again shortly")
 
     # --- what followers answer ---
 
@@ -216,8 +220,9 @@ class Leader(Role):
             progress.on_lost(message.refused, state.now_ms)
             self.replication.matches[source] = 0
             state.note_change(
-                f"{source} lacks entry {message.refused}, which it had acknowledged, and gets it again: its disk lost "
-                "it, or its directory is an older copy. What only it knew is gone, votes too",
+                f"{source} lacks entry {message.refused}, which it had acknowledged, and is sent it again: its disk "
+                "lost the entry, or its directory is an older copy. Any data that only this node had, including its "
+                "votes, is lost",
                 is_alarming=True,
             )
         elif message.round == contact.round:
@@ -320,7 +325,7 @@ class Leader(Role):
         if self.membership.has_left_leader_out:
             target = best_target(state, self.replication.progress)
             if target is None:
-                return to_follower(None, "is no voter any more")
+                return to_follower(None, "is no longer a voter")
             self._begin_transfer(target, is_last=True)
         elif (wanted := self.membership.next_step()) is not None:
             self._append(wanted)
@@ -335,7 +340,7 @@ class Leader(Role):
             return to_follower(None, why)
         if self.leadership_transfer is not None and self._is_transfer_over(self.leadership_transfer):
             if self.leadership_transfer.is_last:
-                return to_follower(None, "is no voter any more")
+                return to_follower(None, "is no longer a voter")
             self._succession.on_declined(self.leadership_transfer.target)
             self.leadership_transfer = None
         self._is_member_step_due = True
@@ -372,7 +377,7 @@ class Leader(Role):
         configuration = state.configurations.current
         if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):
             return None
-        return f"no majority was heard for {state.config.election_timeout_min_ms:.0f} ms"
+        return f"no contact with a majority for {state.config.election_timeout_min_ms:.0f} ms"
 
     def on_refused(self) -> None:
         """Enforce the quorum check from now on, because a peer has refused this leader's connection.
@@ -414,13 +419,13 @@ class Leader(Role):
             if target in (None, self.leadership_transfer.target):
                 return
             raise ChangePending(
-                f"the leader hands over to {self.leadership_transfer.target} already: ask again in a moment"
+                f"leadership is already being transferred to {self.leadership_transfer.target}: try again shortly"
             )
         if target is None:
             target = best_target(state, self.replication.progress)
             if target is None:
                 raise ChangeRefused(
-                    f"no other voter that wants to lead (priority above 0) is responding: {state.node} goes on"
+                    f"no other voter with a priority above 0 is responding: {state.node} remains the leader"
                 )
         check_target(state, self.replication.progress, target)
         self._begin_transfer(target)
@@ -463,10 +468,10 @@ class Leader(Role):
         if leadership_transfer is None or not leadership_transfer.is_sent or leadership_transfer.target != source:
             return None  # it comes late
         if leadership_transfer.is_last:
-            return to_follower(None, "is no voter any more")
+            return to_follower(None, "is no longer a voter")
         self._succession.on_declined(source)
         self.leadership_transfer = None
-        self.state.note_change(f"{source} can't lead now, and says why in its log: {self.state.node} goes on leading")
+        self.state.note_change(f"{source} can't lead now (see its log): {self.state.node} remains the leader")
         return None
 
     handlers: ClassVar[dict[type, Handler]] = {

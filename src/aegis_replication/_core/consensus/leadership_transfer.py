@@ -97,11 +97,15 @@ def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], targe
     configuration = state.configuration
     if target not in configuration.voters:
         what = "a learner: promote it first" if target in configuration.learners else "not a member"
-        raise UnknownMember(f"{target} is {what}: leadership goes to one of {', '.join(configuration.voters)}")
+        raise UnknownMember(
+            f"{target} is {what}: leadership can be transferred only to one of {', '.join(configuration.voters)}"
+        )
     if state.priority_of(target) == 0:
-        raise ChangeRefused(f"{target} has priority 0 and never leads: name another node, or raise its priority")
+        raise ChangeRefused(f"{target} has priority 0 and never leads: choose another node, or raise its priority")
     if not _is_heard(state, progress.get(target)):
-        raise ChangeRefused(f"{target} did not respond recently: name another node, or see why it doesn't answer")
+        raise ChangeRefused(
+            f"{target} did not respond recently: choose another node, or find out why it is unresponsive"
+        )
 
 
 def best_target(

@@ -47,9 +47,9 @@ class Membership:
         if state.configurations.index > committed:
             return f"the change at entry {state.configurations.index} is not committed yet"
         if state.configuration.is_joint:
-            return "the change under way has committed its first half and not its second"
+            return "the current joint change has committed only its first step"
         if not state.is_voter:
-            return f"leader {state.node} is no voter any more and hands over"
+            return f"leader {state.node} is no longer a voter and is transferring leadership"
         return ""
 
     @property
@@ -71,7 +71,7 @@ class Membership:
         """
         refusal = self.change_refusal()
         if refusal:
-            raise ChangePending(f"one change at a time: {refusal}; ask again in a moment")
+            raise ChangePending(f"only one membership change at a time: {refusal}; try again shortly")
         now = self._state.configuration
         wanted = apply_change(now, change, joint=joint)
         if wanted is now:
@@ -87,9 +87,9 @@ class Membership:
         for node in sorted(self._state.configuration.members):
             told = self._state.peer_infos.get(node)
             if told is None:
-                raise ChangeRefused(f"{node} isn't connected, and must learn of the first user: start or remove it")
+                raise ChangeRefused(f"{node} isn't connected, and must receive the first user: start or remove it")
             if not told.features & CHECKS_ACCESS:
-                raise ChangeRefused(f"{node} runs a program that knows no users: upgrade it first")
+                raise ChangeRefused(f"{node} runs a version that doesn't support users: upgrade it first")
 
     def next_step(self) -> Configuration | None:
         """Return the next automatic configuration change, or None if none is due or allowed yet.
@@ -129,8 +129,8 @@ class Membership:
         if progress is None or not progress.has_caught_up:
             match = 0 if progress is None else progress.match
             raise LearnerLags(
-                f"{node} holds {match:,} of {last_index:,} entries and is still lagging: ask again when it has caught "
-                "up, or add it with promotion, which waits for that"
+                f"{node} holds {match:,} of {last_index:,} entries and is still lagging: try again when it has caught "
+                "up, or add it as a voter, which promotes it automatically"
             )
 
     def _check_quorum(self, wanted: Configuration) -> None:
@@ -139,7 +139,7 @@ class Membership:
         if silent:
             raise WouldLoseQuorum(
                 f"{', '.join(silent)} did not respond recently: no majority of {', '.join(wanted.voters)} would be "
-                "left to decide anything. Start what is down, or remove it first"
+                "reachable after the change. Start the nodes that are down, or remove them first"
             )
 
     def _check_pace(self, now: Configuration, wanted: Configuration) -> None:
@@ -148,7 +148,7 @@ class Membership:
         if is_supported(now.voters, now.outgoing, here) and not is_supported(wanted.voters, wanted.outgoing, here):
             raise LearnerLags(
                 f"{', '.join(sorted(set(wanted.voters) - here))} is still lagging, and every write would wait for it: "
-                "ask again when it has caught up (aegis node list)"
+                "try again when it has caught up (aegis node list)"
             )
 
     def _silent_majority(self, wanted: Configuration) -> list[NodeId]:

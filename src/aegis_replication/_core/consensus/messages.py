@@ -12,7 +12,7 @@ from aegis_replication.log import NOTHING, Entry, EntryId, SnapshotMeta
 
 
 class RequestVote(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A candidate's request for a vote (§5.2), or with `pre` its question whether it would get one (thesis §9.6)."""
+    """A candidate's request for a vote (§5.2) or, with `pre`, for a pre-vote (thesis §9.6)."""
 
     term: Term  # the term of the election; a pre-vote names the next one without entering it
     last: EntryId  # the candidate's last entry
@@ -21,7 +21,7 @@ class RequestVote(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class VoteReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The answer to RequestVote."""
+    """The reply to RequestVote."""
 
     term: Term  # granted pre-vote: the term asked for; else the voter's own term
     granted: bool
@@ -29,7 +29,7 @@ class VoteReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class AppendEntries(msgspec.Struct, frozen=True):
-    """A leader's entries that follow `previous`; without entries a heartbeat (§5.2, §5.3)."""
+    """A leader's entries that follow `previous`. Without entries, the message is a heartbeat (§5.2, §5.3)."""
 
     term: Term
     previous: EntryId
@@ -39,10 +39,10 @@ class AppendEntries(msgspec.Struct, frozen=True):
 
 
 class AppendReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The answer to AppendEntries.
+    """The reply to AppendEntries.
 
-    It always tells *contact* (term, round). Beside that it may have an acknowledgement (`matched`, a promise about the
-    disk) or a refusal with a hint.
+    The reply always confirms contact with the leader (term, round). It may also contain an acknowledgement (`matched`,
+    which means that the entries are durable) or a rejection with a hint.
     """
 
     term: Term
@@ -53,7 +53,7 @@ class AppendReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """One chunk of a snapshot, for a follower that needs entries which the leader's log has forgotten (§7)."""
+    """One chunk of a snapshot, for a follower that needs entries which the leader has compacted (§7)."""
 
     term: Term
     meta: SnapshotMeta
@@ -63,7 +63,7 @@ class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The answer to InstallSnapshot: the byte that is wanted next, or that all up to `installed` is durable here."""
+    """The reply to InstallSnapshot: the next byte offset to send, or that the state up to `installed` is durable."""
 
     term: Term
     snapshot: EntryId

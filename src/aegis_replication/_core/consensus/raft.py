@@ -42,7 +42,7 @@ ROLES = {kind.name: kind for kind in _KINDS}
 
 
 class Raft(ReplicaView):
-    """One replica of one group. What can be read of it is in ReplicaView."""
+    """The Raft state machine of one replica of one group. Its read-only properties are defined in ReplicaView."""
 
     __slots__ = ("_first_configuration", "_ticket", "repair")
 
@@ -88,7 +88,7 @@ class Raft(ReplicaView):
     # --- input: time and peers ---
 
     def tick(self, now_ms: float) -> None:
-        """Do what is due at `now_ms`. Comes before whatever else happened in the same turn."""
+        """Run the timers that are due at `now_ms`. Call this before any other event of the same turn."""
         state = self._state
         if now_ms > state.now_ms:
             state.now_ms = now_ms
@@ -102,9 +102,9 @@ class Raft(ReplicaView):
             self.repair.ask()
 
     def step(self, source: NodeId, message: Message) -> None:
-        """Take a peer's message: first compare terms (Figure 2, "All Servers"), then let this role answer it.
+        """Process a peer's message: compare terms (Figure 2, "All Servers"), then pass it to the current role.
 
-        A stranger's message and one that makes no sense are counted in `dropped`, and nothing else happens.
+        Invalid messages and messages from unknown nodes are ignored, and counted in `dropped`.
         """
         state = self._state
         if source == state.node or (source not in state.configurations.members and state.is_stranger(source)):
@@ -135,18 +135,18 @@ class Raft(ReplicaView):
     # --- input: the catalog, for a shard ---
 
     def set_config(self, config: RaftConfig) -> None:
-        """Use other limits and timeouts from now on. A deadline that is already set stays."""
+        """Apply new limits and timeouts. A deadline that is already set doesn't change."""
         self._state.config = config
 
     def listen_to_all(self) -> None:
-        """Take messages of all connected nodes: while this replica was away, all members may have changed."""
+        """Accept messages from all connected nodes: all members may have changed while this replica was down."""
         self._state.listens_to_all = True
 
     def on_known_committed(self, entry: EntryId) -> None:
-        """Note that `entry` is committed: follow no leader of an earlier term, and elect nobody who lacks it.
+        """Record that `entry` is committed: follow no leader of an earlier term, and vote for no node that lacks it.
 
-        An empty replica may take the place of one that this node has freed, and members that lag still count on that
-        one. With an entry at which the old replica was no member, the new one breaks none of its promises.
+        An empty replica may replace one that this node has deleted, and lagging members still count on the old one. If
+        the old replica was not a member at `entry`, the new one can't contradict its votes or acknowledgements.
         """
         state = self._state
         state.known_committed = max(state.known_committed, entry)
@@ -154,21 +154,21 @@ class Raft(ReplicaView):
             self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
 
     def stand_soon(self, delay_ms: float) -> None:
-        """Stand for election within `delay_ms` if no leader is known: the group is new, and clients wait for it."""
+        """Start an election within `delay_ms` if no leader is known. Used for a new group that clients wait for."""
         if isinstance(self._role, Follower) and self._state.leader is None:
             self._role.deadline_ms = min(self._role.deadline_ms, self._state.now_ms + delay_ms)
 
     # --- input: proposals and reads ---
 
     def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:
-        """Append an entry and return it; it leaves for the followers with the next output. Raises NotLeader."""
+        """Append an entry and return it. The next output sends it to the followers. Raises NotLeader."""
         return self._leader_role().propose(kind, payload, count=count, stamp=stamp)
 
     def propose_change(self, change: MemberChange, *, joint: bool = False) -> Entry | None:
-        """Begin a change of members; returns the entry it starts with, or None when it is so already.
+        """Start a membership change, and return its first entry; None if the change is already in effect.
 
-        A change of one voter takes one step, of more (or with `joint`) two, the second by itself. Raises NotLeader,
-        ChangePending, ChangeRefused, InvalidArgument.
+        A change of one voter takes one step. A change of several voters, or one with `joint`, takes two steps, and the
+        second follows automatically. Raises NotLeader, ChangePending, ChangeRefused or InvalidArgument.
         """
         return self._leader_role().propose_change(change, joint=joint)
 
@@ -181,7 +181,7 @@ class Raft(ReplicaView):
         return self._leader_role().change_settings(changes)
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
-        """Replace the access rules by what `change` makes of them. Raises NotLeader, ChangePending, ChangeRefused."""
+        """Replace the access rules with the result of `change`. Raises NotLeader, ChangePending or ChangeRefused."""
         self._leader_role().change_access(change)
 
     def transfer(self, target: NodeId | None = None) -> None:
@@ -193,25 +193,26 @@ class Raft(ReplicaView):
         self._leader_role().transfer(target)
 
     def read(self) -> int:
-        """Take a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.
+        """Start a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.
 
-        While this leader has a lease, the ticket is in `Output.leased_reads`, to be served before the lease ends. A
-        leader that stops leading drops its reads, which the change of role says.
+        While this leader has a lease, the ticket is in `Output.leased_reads` and must be served before the lease ends.
+        A leader that steps down drops its reads, and reports that in the role change.
         """
         self._ticket += 1
         self._leader_role().contact.read(self._ticket, by_lease=True)
         return self._ticket
 
     def read_by_round(self) -> int:
-        """Take a read that a majority confirms, whatever lease there is, and return its ticket. Raises NotLeader."""
+        """Start a read that a majority confirms even if there is a lease, and return its ticket. Raises NotLeader."""
         self._ticket += 1
         self._leader_role().contact.read(self._ticket, by_lease=False)
         return self._ticket
 
     def ask_leader(self) -> int:
-        """Take a read on any replica and return its ticket: a follower asks its leader which entry to wait for.
+        """Start a read on any replica and return its ticket. A follower asks its leader for the read index.
 
-        Raises NotLeader if no leader is known. A follower that loses its leader names its reads in `Output.lost_reads`.
+        Raises NotLeader if no leader is known. If a follower loses its leader, its reads are listed in
+        `Output.lost_reads`.
         """
         if not isinstance(self._role, Follower) or self._state.leader is None:
             return self.read()
@@ -229,29 +230,29 @@ class Raft(ReplicaView):
     # --- input: this node's disk ---
 
     def on_persisted(self, number: int) -> None:
-        """Note that write `number`, and all before it, are durable."""
+        """Record that write `number` and all earlier writes are durable."""
         for message in self._state.on_persisted(number):
             self._deliver(self._state.node, message)
         self._role.on_persisted()
 
     def on_room_changed(self, room_bytes: int | None) -> None:
-        """Note that this node's disk is full and takes `room_bytes` of entries more; None: it isn't full."""
+        """Record that this node's disk is full and has space for only `room_bytes` of entries; None: it isn't full."""
         self._state.room_bytes = room_bytes
 
     def on_snapshot_saved(self, meta: SnapshotMeta, keep_entries_from: LogIndex) -> None:
-        """Forget the log below `keep_entries_from`: this replica's own snapshot is durable."""
+        """Compact the log below `keep_entries_from`, now that this replica's own snapshot is durable."""
         compaction.compact(self._state, meta, keep_entries_from)
 
     def on_snapshot_stored(self, source: NodeId, snapshot: EntryId, next_offset: int) -> None:
-        """Ask for the next chunk, at `next_offset`: the one that came from `source` was stored, or refused."""
+        """Request the chunk at `next_offset`, after the previous chunk from `source` was stored or rejected."""
         role = self._role
         if isinstance(role, Follower) and source == self._state.leader:
             role.on_chunk_stored(snapshot, next_offset)
 
     def on_snapshot_installed(self, source: NodeId, meta: SnapshotMeta) -> bool:
-        """Begin the log after a leader's snapshot, which is complete and durable here.
+        """Restart the log after a leader's snapshot that is complete and durable on this node.
 
-        Says whether the machine's state is to be replaced by it.
+        Returns whether the snapshot must replace the state of the state machine.
         """
         state = self._state
         if compaction.is_contradicted(state.log, meta):
@@ -265,14 +266,14 @@ class Raft(ReplicaView):
     # --- input: this node's machine ---
 
     def wait_for_state(self) -> None:
-        """Vote and keep the log, but lead only after `go_on`: the state that the log begins after is being loaded."""
-        self._decline_leadership("loads its state")
+        """Decline leadership until `go_on`, while the state is loading. The replica still votes and replicates."""
+        self._decline_leadership("is loading its state")
 
     def go_on(self) -> None:
-        """Lead again if elected: the machine can apply what is committed."""
+        """Accept leadership again, because the state machine can apply committed entries."""
         self._state.is_halted = False
 
-    def halt(self, why: str, *, since: str = "can't apply what is committed") -> None:
+    def halt(self, why: str, *, since: str = "can't apply committed entries") -> None:
         """Decline leadership until `go_on`, usually because the machine cannot apply entries.
 
         The replica still votes and replicates the log. `why` is logged for operators, and `since` is the reason given
@@ -288,13 +289,13 @@ class Raft(ReplicaView):
             self._change_role(to_follower(None, why))
 
     def on_state_damaged(self, what: str) -> None:
-        """Wait for a leader's snapshot: the state that the log begins after can't be read."""
+        """Wait for a leader's snapshot, because the state that precedes the log can't be read."""
         self._state.on_state_damaged(what)
 
     # --- output ---
 
     def take_output(self) -> Output:
-        """Return, once, what is to be done now: messages, a write, entries to apply, reads to serve."""
+        """Return and clear the pending output: messages, a write, entries to apply, and reads to serve."""
         state = self._state
         if type(self._role) is Leader and (transition := self._role.before_output()) is not None:
             self._change_role(transition)

@@ -54,8 +54,8 @@ def recover(
     log = ReplicatedLog(group, recovered.base, recovered.entries, base_stamp=base_stamp, damaged=recovered.damaged)
     if hard_state.term < log.last.term:
         raise StorageError(
-            f"group {group}: the log ends with an entry of term {log.last.term}, the recorded term is "
-            f"{hard_state.term}: term and log don't belong together. Restore this node from a backup"
+            f"group {group}: the log ends with an entry of term {log.last.term}, but the recorded term is "
+            f"{hard_state.term}, so they are inconsistent. Restore this node from a backup"
         )
     is_reset = False
     if snapshot is not None and snapshot.index > log.base.index:
@@ -67,8 +67,8 @@ def recover(
     elif recovered.base.index > (0 if snapshot is None else snapshot.index):
         held = "no snapshot holds" if snapshot is None else f"the snapshot, which ends at {snapshot.index}, lacks"
         raise StorageError(
-            f"group {group}: the log starts after {recovered.base.index} and {held} what was before. "
-            "Restore this node from a backup"
+            f"group {group}: the log starts after {recovered.base.index} and {held} the earlier entries. Restore this "
+            "node from a backup"
         )
     for entry in log.since(log.first, bytes_max=2**63):
         if entry.kind == Kind.CONFIGURATION and entry.index > stack.index:
@@ -84,7 +84,7 @@ def recover(
     for configuration in stack.held:
         config.check_format(configuration.format, group)
     if is_covered:
-        held = "" if snapshot is None else f": the snapshot up to {snapshot.id} holds what they did"
+        held = "" if snapshot is None else f": the snapshot up to {snapshot.id} covers them"
         state.note_change(f"entries up to {last_covered} that are damaged on this disk aren't needed{held}")
     if snapshot is not None and (is_reset or is_covered):
         state.keep_snapshot(snapshot, log.first, reset=is_reset)
@@ -94,7 +94,9 @@ def recover(
         lost = log.missing()
         ids = ", ".join(f"{each.term}:{each.index}" for each in lost[:5])
         more = f" and {len(lost) - 5} more" if len(lost) > 5 else ""
-        state.note_change(f"entries {ids}{more} are damaged on this disk: asking the others, not standing for election")
+        state.note_change(
+            f"entries {ids}{more} are damaged on this disk: fetching them from peers, and starting no elections"
+        )
     return state
 
 

@@ -21,9 +21,7 @@ ASKED_AT_ONCE = 32
 FORMAT_NEEDED = 2
 """Programs that don't know this format don't know these messages either, and end a connection that brings one."""
 
-_CANNOT_BE_ASKED = (
-    f"can't be asked for what is damaged without format {FORMAT_NEEDED}: upgrade there, or take format_highest away"
-)
+_CANNOT_BE_ASKED = f"can't serve repairs without format {FORMAT_NEEDED}: upgrade there, or remove format_highest"
 
 
 class Repair:
@@ -123,14 +121,14 @@ class Repair:
             return self._state.contradiction
         losses = self._losses()
         if not losses:
-            return "what was damaged on this disk has come whole, and is being written"
+            return "the damaged data was received intact, and is being written"
         first, more = losses[0], f" (and {len(losses) - 1} more)" if len(losses) > 1 else ""
         said = f"{'the state up to entry' if first.is_state else 'entry'} {first.index}{more} is damaged on this disk"
         others, lacking = self._others(), self._lacking.get(first, set())
         if not others:
             return f"{said}, and there is no other member that could hold it"
         if lacking.issuperset(others):
-            return f"{said}: waiting for {', '.join(others)}, of which none holds it whole now"
+            return f"{said}: waiting for {', '.join(others)}, none of which has an intact copy now"
         silent = [other for other in others if other not in lacking]
         without = f"; {', '.join(sorted(lacking))} can't help" if lacking else ""
         told = self._state.peer_infos

@@ -200,28 +200,28 @@ class ReplicaState(PersistentState):
     def on_state_damaged(self, damage: str) -> None:
         """Apply nothing until a leader has sent a snapshot: the one that the log begins after is damaged."""
         self.state_damage = damage
-        self.note_change(f"{damage}: waiting for a leader's snapshot, not standing for election")
+        self.note_change(f"{damage}: waiting for a leader's snapshot, and starting no elections")
 
     def on_state_replaced(self, index: LogIndex, source: NodeId) -> None:
         """Go on applying after `index`: the machine becomes the state there, which came from `source`."""
         self.applied_to = index
         if self.state_damage:
             self.state_damage = ""
-            self.note_change(f"the state, damaged here, came whole from {source}, up to entry {index}")
+            self.note_change(f"received an intact copy of the damaged state from {source}, up to entry {index}")
 
     def on_entry_repaired(self, index: LogIndex, source: NodeId | None) -> None:
         """Count damaged entry `index`, which came whole from `source`. It is repaired once it is durable."""
         self.repaired += 1
         missing = self.log.missing()
-        self.note_change(f"entry {index}, damaged here, came whole from {source}; {len(missing)} are missing")
+        self.note_change(f"received an intact copy of damaged entry {index} from {source}; {len(missing)} are missing")
 
     def on_contradiction(self, index: LogIndex, source: NodeId | None) -> None:
         """Take nothing from `source`: the entry that it leads with at `index` isn't the one committed here."""
         self.drop_message()
         if not self.contradiction:
             self.contradiction = (
-                f"its committed entry {index} isn't the one that {source} leads with: its directory is from before a "
-                "recovery, or of another cluster. Remove the node, and add it again with an empty directory"
+                f"its committed entry {index} differs from that of leader {source}: its directory predates a "
+                "recovery, or belongs to another cluster. Remove the node, and add it again with an empty directory"
             )
             self.note_change(self.contradiction)
 

@@ -44,12 +44,12 @@ class ReplicaView:
 
     @property
     def voted_for(self) -> NodeId | None:
-        """Who got this node's vote in this term."""
+        """The node that this replica voted for in the current term."""
         return self._state.voted_for
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader of this term, as far as this replica has heard from it."""
+        """The leader of the current term, if this replica has heard from it."""
         return self._state.leader
 
     @property
@@ -59,7 +59,7 @@ class ReplicaView:
 
     @property
     def current_role(self) -> Role:
-        """The role object, with what is known in this role only. For invariants and status."""
+        """The object that holds the state of the current role. Used for invariant checks and status reports."""
         return self._role
 
     @property
@@ -69,7 +69,7 @@ class ReplicaView:
 
     @property
     def may_propose(self) -> bool:
-        """Whether this replica leads, and takes proposals now."""
+        """Whether this replica is the leader and currently accepts proposals."""
         return type(self._role) is Leader and self._role.leadership_transfer is None
 
     @property
@@ -80,7 +80,7 @@ class ReplicaView:
 
     @property
     def deadline_ms(self) -> float:
-        """When `Raft.tick` must be called at the latest."""
+        """The latest time at which `Raft.tick` must be called."""
         return self._role.deadline_ms
 
     @property
@@ -97,7 +97,7 @@ class ReplicaView:
 
     @property
     def applied_to(self) -> LogIndex:
-        """Highest index handed out for applying."""
+        """The highest index that was released for applying."""
         return self._state.applied_to
 
     def snapshot_meta(self) -> SnapshotMeta:
@@ -128,10 +128,11 @@ class ReplicaView:
 
     @property
     def peer_addresses(self) -> dict[NodeId, str]:
-        """The nodes that this replica speaks with, and their addresses, "" where that isn't known.
+        """The nodes that this replica communicates with, and their addresses; "" for an unknown address.
 
-        They are the members of all configurations held, and guests. What a node says of its own address is newer than
-        what the log says of it: that changes only while somebody leads.
+        These are the members of all retained configurations, and non-members that know a later configuration. The
+        address that a node reports itself takes precedence over the one in the log, which changes only while there is a
+        leader.
         """
         state = self._state
         stack = state.configurations
@@ -144,15 +145,15 @@ class ReplicaView:
 
     @property
     def lease_until_ms(self) -> float:
-        """Until when no other replica can lead, by this node's clock; in the past when this one has no lease."""
+        """The time, by this node's clock, until which no other replica can lead; in the past if there is no lease."""
         return self._role.contact.lease_until_ms if isinstance(self._role, Leader) else NEVER
 
     def fresh_until_ms(self, age_ms: float, applied: LogIndex) -> float:
-        """Until when the state at `applied` certainly holds every write acknowledged more than `age_ms` before."""
+        """Return until when the state at `applied` has every write that was acknowledged more than `age_ms` earlier."""
         return self._state.freshness.until_ms(age_ms, applied)
 
     def may_show(self, applied: LogIndex) -> bool:
-        """Whether the state at `applied` may answer a read that takes any committed state; see Freshness."""
+        """Return whether the state at `applied` may serve a read that accepts any committed state; see Freshness."""
         term = self._state.log.term_at(applied)
         return term is not None and self._state.freshness.may_show(EntryId(term, applied))
 

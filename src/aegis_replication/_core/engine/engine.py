@@ -286,9 +286,9 @@ class ReplicationEngine:
             # Equal terms and indexes would be taken for equal entries.
             return PeerRefusal(
                 Cause.ORIGIN,
-                f"the data of {node} and of {self.node} are from two clusters that were begun apart, or {node} is from "
-                "before a recovery. See which of them holds what you need (`aegis kv list` at each), copy the directory"
-                " of the other, and start that one with an empty directory",
+                f"{node} and {self.node} have data from separately bootstrapped clusters, or {node} predates a "
+                "recovery. Find out which one has the data you need (`aegis kv list` on each), back up the directory "
+                "of the other, and start that node with an empty directory",
             )
         return self.home.raft.configurations.member_refusal(node, introduction)
 
@@ -375,7 +375,10 @@ class ReplicationEngine:
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
         if event.kind in _SHARDING_KINDS:
-            why = "this cluster has no shards: begin one with [sharding], and fill it by `aegis export` and `import`"
+            why = (
+                "this cluster has no shards: create one with [sharding], and copy the data with `aegis export` and "
+                "`aegis import`"
+            )
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)
             return

@@ -57,7 +57,7 @@ class Administration:
         try:
             request = decode_admin(body)
             if len(self._changes) + len(self._transfers) >= WAITING_MAX:
-                raise ChangePending(f"{WAITING_MAX:,} requests about members wait already: ask again later")
+                raise ChangePending(f"{WAITING_MAX:,} membership requests are already pending: try again later")
             self._start(request, caller, replies)
         except InvalidArgument as error:
             replies.append(reply_invalid(caller, error))
@@ -92,8 +92,8 @@ class Administration:
         if raft.leadership_transfer is None:
             for target, caller in self._transfers:
                 text = (
-                    f"{target} did not take over: {raft.node} goes on leading. See how far {target} lags, and what its "
-                    "log says"
+                    f"{target} did not take over: {raft.node} remains the leader. Check the replication lag and the "
+                    f"log of {target}"
                 )
                 replies.append(reply_refused(caller, ChangeRefused(text)))
             self._transfers.clear()
@@ -111,7 +111,7 @@ class Administration:
         for target, caller in self._transfers:
             replies.append(reply_with(caller, wire.OK, target))
         for _, caller in self._changes:
-            replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down first"))
+            replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down before the request completed"))
         self._transfers, self._changes = [], []
         return []
 

@@ -31,7 +31,7 @@ class Backups:
         arrived, so a snapshot that includes the entry includes all previously acknowledged writes.
         """
         if len(self.waiting) >= WAITING_MAX:
-            what = f"{WAITING_MAX} requests for a backup wait already: ask again later"
+            what = f"{WAITING_MAX} backup requests are already pending: try again later"
             replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         try:
@@ -60,7 +60,7 @@ class Backups:
                 detail = ("DiskFull", f"the leader can't write a snapshot: {full}")
                 replies.append(reply_with(caller, wire.FAILED, detail))
             else:
-                why = "the leader could not write a snapshot: its log says why"
+                why = "the leader could not write a snapshot: see its log"
                 replies.append(reply_with(caller, wire.DROPPED, why))
         self.waiting = []
 

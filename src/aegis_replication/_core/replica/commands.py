@@ -154,7 +154,7 @@ class Commands:
 
     def abandon_entries(self, effects: Effects) -> None:
         """Answer all callers that wait for an entry: this replica no longer leads, so the outcome is unknown here."""
-        why = "the leader stepped down first"
+        why = "the leader stepped down before the request completed"
         for waiting in self._waiting.values():
             self.proposals.failed += len(waiting.callers)
             effects.replies.extend(reply_with(caller, wire.UNKNOWN, why) for caller in waiting.callers)
@@ -212,7 +212,7 @@ class Commands:
             self.proposals.durations.observe(took_ms / 1000.0)
         else:
             self.proposals.failed += len(waiting.callers)
-            why = "a later leader's entry took its place"
+            why = "its entry was overwritten by a later leader"
             effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in waiting.callers)
 
     def halt(self, error: IncompatibleVersion) -> None:
@@ -222,7 +222,7 @@ class Commands:
         """
         if self._raft.configuration.members <= {self._raft.node}:
             raise error
-        self.halted = f"applies nothing more: {error}"
+        self.halted = f"has stopped applying entries: {error}"
         self._raft.halt(self.halted)
 
     # --- when a snapshot takes the place of entries ---

@@ -254,12 +254,13 @@ class StateComparison:
         if 2 * len(self.differing) < len(self._raft.configuration.members):
             return (
                 f"the state of {named} differs from that of the other replicas, seen at entry {index}: stop {named}, "
-                "remove it from the members, empty its directory, and add it again: the others fill it"
+                "remove it from the members, empty its directory, and add it again to rebuild its state from the "
+                "other replicas"
             )
         return (
-            f"the states of {named} differ, seen at entry {index}, and no majority holds the same: find out which one "
-            "is right and let that node lead; then stop each of the others, remove it from the members, empty its "
-            "directory, and add it again"
+            f"the states of {named} differ, seen at entry {index}, and no majority agrees: find out which state is "
+            "correct and transfer leadership to that node; then stop each of the others, remove it from the members, "
+            "empty its directory, and add it again"
         )
 
 

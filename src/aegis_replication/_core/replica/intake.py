@@ -49,7 +49,7 @@ class Intake:
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
         """Queue a command for the next entry and return "". If backpressure rejects it, return the reason."""
         if self.taken >= self._limits.waiting_commands:
-            return self._refuse(f"{self.taken:,} commands wait already")
+            return self._refuse(f"{self.taken:,} commands are already pending")
         size_bytes = self.size_bytes + len(command)
         fits = self.has_cached_capacity and size_bytes <= self._full_bytes
         if not fits and (reason := self._shortage(len(command), applied)):
@@ -78,7 +78,7 @@ class Intake:
     def _refuse(self, reason: str) -> str:
         """Count a refused command; returns what its client is told."""
         self.refused += 1
-        return f"{reason}: send again later"
+        return f"{reason}: try again later"
 
     def _shortage(self, size_bytes: int, applied: LogIndex) -> str:
         """Recompute the capacity. Return "" if a command of `size_bytes` fits, otherwise the limit that it exceeds.

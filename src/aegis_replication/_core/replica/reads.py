@@ -103,7 +103,7 @@ class Reads:
         """
         limits = self._limits
         if self.count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self.count):
-            what = f"{self.count:,} reads of {self._bytes:,} bytes wait already: send again later"
+            what = f"{self.count:,} reads of {self._bytes:,} bytes are already pending: try again later"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         if kind == wire.QUERY:
@@ -215,7 +215,7 @@ class Reads:
                 self.leased.append((index, until_ms, queries))
         for ticket in output.lost_reads:
             callers = self._forget(asked_leader.pop(ticket, []))
-            why = "the leader was lost before it confirmed the read: ask again"
+            why = "the leader was lost before it confirmed the read: try again"
             effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in callers)
 
     def can_serve(self, applied: LogIndex) -> bool:
@@ -262,7 +262,7 @@ class Reads:
             except InvalidArgument as error:
                 replies.append(reply_invalid(caller, error))
             except CorruptRecord:
-                replies.append(reply_with(caller, wire.DROPPED, "this node's store is damaged: ask again"))
+                replies.append(reply_with(caller, wire.DROPPED, "this node's store is damaged: try again"))
             else:
                 if type(result) is GeneratorType:
                     result, left_bytes = self._continue_later((caller, body), until_ms, result), 0
@@ -285,7 +285,7 @@ class Reads:
     def _continue_later(self, query: Query, until_ms: float, steps: Steps) -> Any:
         """Keep a long read and return PARKED, or return a Failure if too many are in progress."""
         if len(self.unfinished) >= _UNFINISHED_MAX:
-            return Failure(wire.OVERLOADED, f"{_UNFINISHED_MAX} long reads are in progress: send again later")
+            return Failure(wire.OVERLOADED, f"{_UNFINISHED_MAX} long reads are in progress: try again later")
         self.unfinished.append((query, until_ms, steps))
         return PARKED
 

@@ -105,13 +105,13 @@ def _require_in_log(own: EntryId, group: GroupId, recovered: RecoveredGroup) -> 
     Without it, entries would be left out or applied twice.
     """
     base, entries = recovered.base, recovered.entries
-    what = f"group {group}: the machine's own state stands at entry {own.term}:{own.index}, and the log"
+    what = f"group {group}: the state machine's own storage is at entry {own.term}:{own.index}, and the log"
     advice = (
-        "state and log don't belong together. Nothing was changed: put back the other one of the two, or give the node "
-        "an empty directory and an empty state under a new name, and let it catch up"
+        "the state and the log don't match. Nothing was changed: restore the matching state or log, or start the node "
+        "under a new name with an empty directory and an empty state, and let it catch up"
     )
     if own.index < base.index:
-        raise StorageError(f"{what} begins after {base.term}:{base.index}: what is between them is lost; {advice}")
+        raise StorageError(f"{what} begins after {base.term}:{base.index}: the entries in between are lost; {advice}")
     last = entries[-1].id if entries else base
     if own.index > last.index:
         raise StorageError(f"{what} ends at {last.term}:{last.index}: {advice}")

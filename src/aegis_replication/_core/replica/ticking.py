@@ -93,7 +93,7 @@ class Ticker:
             return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
         if absent := [node for node in members if node not in infos]:
             return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
-        return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: send again")
+        return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: try again")
 
     def read_clock(self) -> LeaseClock | None:
         """Return the up-to-date lease clock. Return None unless the replica leads and has applied all earlier terms."""

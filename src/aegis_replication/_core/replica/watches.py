@@ -31,8 +31,10 @@ PARKED: Final = object()
 """Replaces the result of a query that is answered later."""
 
 _CHANGES: Final = msgspec.msgpack.Decoder(Changes)
-_TOO_MANY: Final = Failure(wire.OVERLOADED, "too many watches wait at this replica: use another node, or fewer watches")
-_LIFTING: Final = Failure(wire.REFUSED, "the group's history is not ready yet after a restore or recovery: send again")
+_TOO_MANY: Final = Failure(
+    wire.OVERLOADED, "too many watches are pending on this replica: use another node, or fewer watches"
+)
+_LIFTING: Final = Failure(wire.REFUSED, "the group's history is not ready yet after a restore or recovery: try again")
 
 
 class Watches:

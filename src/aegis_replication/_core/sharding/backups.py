@@ -70,7 +70,7 @@ class ShardBackups:
                 case Read() if backup is not None and request.group in backup.groups:
                     reply_results([caller], [backup.groups[request.group].read(request.offset)], replies)
                 case _:
-                    raise Unavailable("the node has forgotten this backup, or is at another step of it")
+                    raise Unavailable("the node no longer has this backup, or is at another step of it")
         except InvalidArgument as error:
             replies.append(reply_invalid(caller, error))
         except Unavailable as error:
@@ -86,7 +86,7 @@ class ShardBackups:
     def _pause(self, request: Pause, caller: Caller, now_ms: float) -> None:
         """Pause the groups of a new backup. Raises Unavailable, and pauses none, unless this node leads them all."""
         if len(self.running) >= BACKUPS_MAX:
-            raise Unavailable(f"{BACKUPS_MAX} other backups are under way")
+            raise Unavailable(f"{BACKUPS_MAX} other backups are in progress")
         if others := set(request.groups) - self._leading().terms.keys():
             raise Unavailable(f"group {min(others)} has another leader")
         replicas = filter(None, map(self._touch, dict.fromkeys(request.groups)))
@@ -195,7 +195,7 @@ class FrozenGroup:
     def check_unchanged(self) -> None:
         """Raise Unavailable if the replica has proposed a command since the pause began."""
         if self.replica.proposals.proposed != self._proposed:
-            raise Unavailable(f"group {self.replica.group} went on before all leaders had paused")
+            raise Unavailable(f"group {self.replica.group} resumed before all leaders had paused")
 
     def freeze(self) -> None:
         """Freeze the state as it is now."""

@@ -161,12 +161,12 @@ def move_obstacle(move: Move, catalog: Catalog, node_reports: NodeReports) -> st
     # A repair waits for no earlier move, which may itself be waiting for the lost node.
     is_repair = any(catalog.nodes[node].state == "lost" for node in before if node not in move.voters)
     if not (placement.is_settled or is_called_off or is_repair):
-        return f"shard {move.shard} is moving already"
+        return f"shard {move.shard} is already moving"
     for node in move.voters:
         if node not in before and (obstacle := node_reports.arrival_obstacle(node, placement, catalog)):
             return obstacle
     if 2 * sum(node in node_reports.reports for node in move.voters) <= len(move.voters):
-        return f"no majority of {', '.join(move.voters)} answers"
+        return f"no majority of {', '.join(move.voters)} responds"
     return ""
 
 

@@ -77,7 +77,7 @@ class Manager:
         if not self._home.raft.is_leader:
             effects.replies.append(self._home.not_leader(caller))
         elif len(self._requests) >= WAITING_MAX:
-            raise ChangePending(f"{WAITING_MAX:,} requests about shards wait already: ask again later")
+            raise ChangePending(f"{WAITING_MAX:,} shard management requests are already pending: try again later")
         else:
             self._requests.append((request, caller))
 
@@ -86,7 +86,7 @@ class Manager:
         members = self._home.raft.configuration
         if nodes := orders.cut_off_by(request, members):
             if not self._may_decide():
-                raise ChangePending("the catalog's leader is new or busy: ask again in a moment")
+                raise ChangePending("the catalog's leader is new or busy: try again shortly")
             staying = members.members.difference(nodes, members.promotions.values())
             for node in nodes:
                 told = self._home.raft.peer_infos.get(node)
@@ -146,7 +146,9 @@ class Manager:
         if self._home.now_ms < self._due_ms:
             return False
         self._due_ms = self._home.now_ms + 100 * self._node_reports.period_ms
-        self._log("the cluster has no shards yet: start this node with [sharding], as at first", True, effects)
+        self._log(
+            "the cluster has no shards yet: start this node with [sharding], as at its first start", True, effects
+        )
         self._home.hand_over()
         return True
 
@@ -204,7 +206,7 @@ class Manager:
 def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
     """Yield the log lines about a revision, each with whether an operator should look at it."""
     if not old.revision:
-        yield f"begins a sharded cluster: {new.sharding.describe()}", False
+        yield f"bootstraps a sharded cluster: {new.sharding.describe()}", False
         return
     if (factor := new.sharding.replication_factor) != old.sharding.replication_factor:
         yield f"the replication factor changes from {old.sharding.replication_factor} to {factor}", False

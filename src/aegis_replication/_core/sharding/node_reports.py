@@ -85,7 +85,7 @@ class NodeReports:
         """
         report, shard = self.reports.get(node), placement.shard.id
         if report is None:
-            return f"{node} doesn't answer"
+            return f"{node} doesn't respond"
         if node in placement.holders:
             return ""
         if report.is_full:
@@ -93,5 +93,5 @@ class NodeReports:
         if (report.incarnation, report.revision) != (catalog.nodes[node].incarnation, catalog.revision):
             return f"{node} doesn't have the newest catalog yet"
         if node in placement.wiped or shard in report.replicas or shard in report.freeing:
-            return f"the earlier replica of shard {shard} on {node} isn't freed yet"
+            return f"the earlier replica of shard {shard} on {node} hasn't been deleted yet"
         return ""

@@ -49,7 +49,7 @@ def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
     """Return what the catalog holds of `node`. Raises UnknownMember."""
     members = {name: row for name, row in catalog.nodes.items() if not row.is_removed}
     if node not in members:
-        raise UnknownMember(f"{node} is not a node of this cluster: name one of {', '.join(sorted(members))}")
+        raise UnknownMember(f"{node} is not a node of this cluster: choose one of {', '.join(sorted(members))}")
     return members[node]
 
 
@@ -70,7 +70,7 @@ def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
         left = sorted(name for name, row in nodes.items() if row.state in HOLDING)
         if len(left) < factor:
             raise ChangeRefused(
-                f"replication_factor = {factor} needs as many nodes, and without {node} there would be {len(left)} "
+                f"replication_factor = {factor} needs {factor} nodes, and without {node} there would be {len(left)} "
                 f"({', '.join(left) or 'none'}): add {factor - len(left)} more first (aegis node start --join)"
             )
     elif request.state == "draining":
@@ -94,13 +94,13 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
     if target in before or source not in before:
         raise ChangeRefused(f"shard {shard} is on {', '.join(before)}: move it from one of them to another node")
     if state not in HOLDING:
-        raise ChangeRefused(f"{target} is {state} and takes no replicas: name another node")
+        raise ChangeRefused(f"{target} is {state} and can't take replicas: choose another node")
     move = Move(shard, tuple(target if node == source else node for node in before), "an operator asked for it")
     sites = {node: row.site for node, row in catalog.nodes.items()}
     if crowding(move.voters, sites) > crowding(before, sites):
-        raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: name another node")
+        raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: choose another node")
     if obstacle := move_obstacle(move, catalog, node_reports):
-        raise ChangePending(f"shard {shard} can't move now: {obstacle}; ask again later")
+        raise ChangePending(f"shard {shard} can't move now: {obstacle}; try again later")
     return replace(catalog, placements=catalog.placements | {shard: placement.moved_to(move.voters, move.why)})
 
 
@@ -111,7 +111,7 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
         sharding = replace(sharding, auto_rebalance=request.auto_rebalance)
     if request.replace_after_ms is not None:
         if request.replace_after_ms < _REPLACE_AFTER_MS_MIN:
-            raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give a second or more")
+            raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give at least one second")
         sharding = replace(sharding, replace_after_ms=request.replace_after_ms)
     if request.split_bytes is not None:
         if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
@@ -127,7 +127,7 @@ def check_factor(factor: int, catalog: Catalog, node_reports: NodeReports) -> No
     holding = sorted(node for node, row in catalog.nodes.items() if row.state in HOLDING)
     if len(holding) < factor:
         raise ChangeRefused(
-            f"replication_factor = {factor} needs as many nodes, and {len(holding)} can hold replicas "
+            f"replication_factor = {factor} needs {factor} nodes, but only {len(holding)} can hold replicas "
             f"({', '.join(holding)}): add {factor - len(holding)} more first (aegis node start --join)"
         )
     unable = [node for node in holding if not node_reports.has_capacity(node)]

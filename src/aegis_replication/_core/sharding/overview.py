@@ -96,16 +96,18 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
     if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, node_reports)):
         yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
     if is_half_silent(catalog, node_reports):
-        yield "half of the nodes or more are silent, so none is replaced: start them, or decommission them"
+        yield "half or more of the nodes are unreachable, so none is replaced: start them, or decommission them"
     else:
         for node in silent:
             left_s = max(catalog.sharding.replace_after_ms - node_reports.silent_ms(node), 0.0) / 1000.0
-            yield f"{node} is silent, and counts as lost in {left_s:.0f} s; nothing is balanced until then"
+            yield f"{node} is unreachable and will be declared lost in {left_s:.0f} s; rebalancing is paused"
     if len(holding) < factor:
-        yield f"replication_factor = {factor} needs as many nodes, {len(holding)} can hold replicas: add a node"
+        yield (
+            f"replication_factor = {factor} needs {factor} nodes, but only {len(holding)} can hold replicas: add a node"
+        )
     elif (hosts := len({row.site.host or node for node, row in holding.items()})) < factor:
         yield (
-            f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and are lost "
+            f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and can fail "
             "together: add nodes on other hosts"
         )
 

@@ -58,7 +58,7 @@ class ShardRequests:
         """Answer with the shard map and the addresses of the nodes."""
         caller, home = (event.connection, event.number), self._home
         if self._map is None:
-            what = f"node {home.node} knows no shards yet: ask again, or another node"
+            what = f"node {home.node} has not received the shard map yet: try again, or use another node"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         own = home.raft.peer_infos[home.node].client_address
@@ -74,7 +74,9 @@ class ShardRequests:
                 effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind in _GROUP_KINDS:
                 if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):
-                    raise InvalidArgument(f"the catalog decides about shard {shard.id}: use `aegis shard move`")
+                    raise InvalidArgument(
+                        f"the placement of shard {shard.id} is managed by the catalog: use `aegis shard move`"
+                    )
                 replica.on_request(event, effects)
             else:
                 replica.on_routed(event, effects)

@@ -78,7 +78,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
     if not _has_capacity(catalog):
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
     if obstacle := _obstacle(placement, node_reports):
-        raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; ask again later")
+        raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; try again later")
     return _ordered(catalog, placement, at)
 
 
@@ -89,7 +89,7 @@ def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
         raise InvalidArgument(f"a split key of {len(key):,} bytes: give at most its first {SPLIT_KEY_BYTES_MAX:,}")
     owner, token = ShardMap(strategy, catalog.shards).shard_for_key(key), split_token(strategy, key)
     if token <= owner.start:
-        raise InvalidArgument(f"shard {owner.id} begins at key {key[:100]!r} already: name another key")
+        raise InvalidArgument(f"shard {owner.id} already starts at key {key[:100]!r}: choose another key")
     if owner.id != shard.id:
         raise InvalidArgument(
             f"key {key[:100]!r} is outside the range of shard {shard.id}: split shard {owner.id}, which holds it"
@@ -105,7 +105,7 @@ def _has_capacity(catalog: Catalog) -> bool:
 def _obstacle(placement: Placement, node_reports: NodeReports) -> str:
     """Return why a shard can't be ordered to split now; "" if it can."""
     if placement.split is not None:
-        return "it is splitting already"
+        return "it is already splitting"
     if node_reports.leader(placement) is None:
         return "it has no leader"
     if not placement.is_settled:

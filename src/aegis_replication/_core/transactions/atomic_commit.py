@@ -45,13 +45,13 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class PrepareRequest(_Message, frozen=True):
-    """Asks a participant whether it can commit. `keys` are those that the transaction writes there."""
+    """A request for a participant's vote. `keys` are the keys that the transaction writes on that participant."""
 
     keys: tuple[str, ...] = ()
 
 
 class PrepareResponse(_Message, frozen=True):
-    """A participant's vote. After a yes it holds the keys until it is told the outcome."""
+    """A participant's vote. After voting yes, the participant locks the keys until it learns the outcome."""
 
     participant: str
     vote: bool
@@ -59,33 +59,33 @@ class PrepareResponse(_Message, frozen=True):
 
 
 class CommitRequest(_Message, frozen=True):
-    """Tells a participant to commit."""
+    """A request that a participant commit the transaction."""
 
 
 class CommitAck(_Message, frozen=True):
-    """Says that the participant has committed."""
+    """A participant's acknowledgement that it has committed."""
 
     participant: str
 
 
 class AbortRequest(_Message, frozen=True):
-    """Tells a participant to abort."""
+    """A request that a participant abort the transaction."""
 
 
 class AbortAck(_Message, frozen=True):
-    """Says that the participant has aborted."""
+    """A participant's acknowledgement that it has aborted."""
 
     participant: str
 
 
 class StatusQuery(_Message, frozen=True):
-    """Asks the coordinator for the outcome, after a yes that no decision has followed."""
+    """A participant's request for the outcome, sent if no decision has followed its yes vote."""
 
     participant: str
 
 
 class StatusResponse(_Message, frozen=True):
-    """Reports the state of the transaction in reply to a StatusQuery."""
+    """The coordinator's reply to a StatusQuery, with the state of the transaction."""
 
     state: TransactionState
 
@@ -103,11 +103,11 @@ TwoPhaseMessage: TypeAlias = (
 
 
 class TwoPhaseCommit:
-    """The coordinator's side of one transaction: takes votes and acknowledgements, says whom to send what.
+    """The coordinator of one transaction. It records votes and acknowledgements, and returns the messages to send.
 
-    `transaction` is a name of its own for each, such as `str(uuid4())`: a participant applies a name only once.
-    `parts` names the participants and the keys that each is to write. `messages()` is what to send now, and again as
-    often as the program likes: every message may come late, twice or never.
+    `transaction` must be a unique name, such as `str(uuid4())`, because a participant applies each name only once.
+    `parts` lists the participants and the keys that each one writes. `messages()` returns the messages to send now.
+    They may be resent at any time: the protocol tolerates late, duplicate and lost messages.
     """
 
     __slots__ = ("_acked", "_parts", "_votes", "state", "transaction")
@@ -121,8 +121,8 @@ class TwoPhaseCommit:
     ) -> None:
         if not parts or not isinstance(parts, Mapping):
             raise InvalidArgument(
-                f"transaction {transaction!r} has parts = {parts!r}: name each participant and its keys, "
-                'such as {"orders": ["order/17"]}'
+                f"transaction {transaction!r} has parts = {parts!r}: list each participant and its keys, such as "
+                '{"orders": ["order/17"]}'
             )
         self.transaction = transaction
         self.state = state  # after a crash: COMMITTING if that was stored, else ABORTING
@@ -165,7 +165,10 @@ class TwoPhaseCommit:
                 self.state = TransactionState.COMMITTED if is_committed else TransactionState.ABORTED
 
     def commit(self) -> None:
-        """Decide to commit. Store that before `messages()` are sent. Raises InvalidArgument unless all voted yes."""
+        """Decide to commit. Persist the decision before sending `messages()`.
+
+        Raises InvalidArgument unless all participants voted yes.
+        """
         if self.state is not TransactionState.PREPARED:
             raise InvalidArgument(f"transaction {self.transaction!r} is {self.state}: only a prepared one can commit")
         self.state = TransactionState.COMMITTING
@@ -178,15 +181,15 @@ class TwoPhaseCommit:
             self.state = TransactionState.ABORTING
 
     def answer(self, query: StatusQuery) -> StatusResponse:
-        """Return the state for a participant that asks. Answer ABORTED for a transaction that nobody knows."""
+        """Return the state for a participant's StatusQuery. For an unknown transaction, reply ABORTED instead."""
         return StatusResponse(query.transaction, self.state)
 
 
 class ParticipantHandler:
-    """A participant's side: votes, holds the keys that a prepared transaction writes, and applies what was decided.
+    """A participant in two-phase commit. It votes, locks the keys of prepared transactions, and applies decisions.
 
-    `validate` may refuse a transaction by returning why; `commit` and `abort` are called once for each transaction that
-    was prepared here. `pending` and `committed` are what to store, and to give back after a crash.
+    `validate` can reject a transaction by returning a reason. Either `commit` or `abort` is called once for each
+    transaction that was prepared here. Persist `pending` and `committed`, and pass them back after a crash.
     """
 
     __slots__ = ("_abort", "_commit", "_validate", "committed", "name", "pending")
@@ -210,11 +213,11 @@ class ParticipantHandler:
 
     @property
     def locked_keys(self) -> frozenset[str]:
-        """All keys that prepared transactions hold."""
+        """All keys that are locked by prepared transactions."""
         return frozenset(key for keys in self.pending.values() for key in keys)
 
     def handle_prepare(self, request: PrepareRequest) -> PrepareResponse:
-        """Vote. After a yes the keys are held. A repeated request gets the same answer."""
+        """Return this participant's vote. A yes vote locks the keys. A repeated request gets the same vote."""
         if request.transaction not in self.pending and request.transaction not in self.committed:
             taken = self.locked_keys.intersection(request.keys)
             why = f"{min(taken)!r} is held by another transaction" if taken else ""
@@ -225,7 +228,7 @@ class ParticipantHandler:
         return PrepareResponse(request.transaction, self.name, True)
 
     def handle_commit(self, request: CommitRequest) -> CommitAck:
-        """Commit a prepared transaction. One that is committed already is only acknowledged."""
+        """Commit a prepared transaction. If it is already committed, only acknowledge it."""
         if request.transaction in self.pending:
             if self._commit is not None:
                 self._commit(request.transaction)
@@ -246,7 +249,7 @@ class ParticipantHandler:
         return [StatusQuery(transaction, self.name) for transaction in self.pending]
 
     def handle_status(self, response: StatusResponse) -> CommitAck | AbortAck | None:
-        """Do what the coordinator has decided, and return the acknowledgement; None if it hasn't decided yet."""
+        """Apply the coordinator's decision and return the acknowledgement; None if there is no decision yet."""
         if response.state in (TransactionState.COMMITTING, TransactionState.COMMITTED):
             return self.handle_commit(CommitRequest(response.transaction))
         if response.state in (TransactionState.ABORTING, TransactionState.ABORTED):

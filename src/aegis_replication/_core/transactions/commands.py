@@ -225,4 +225,4 @@ def parse_id(text: str) -> TransactionId:
             return transaction_id(int(anchor), bytes.fromhex(session), int(sequence))
     except (ValueError, struct.error):
         pass
-    raise InvalidArgument(f"{text!r} is not the id of a transaction: give a whole one, as `aegis tx list` prints it")
+    raise InvalidArgument(f"{text!r} is not a transaction id: give the complete id, as `aegis tx list` prints it")

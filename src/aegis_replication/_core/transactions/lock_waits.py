@@ -32,7 +32,7 @@ PREPARE_WAIT_MS: Final = 500.0
 """A Prepare that has waited for so long goes back to its client instead of into the log. Otherwise each Prepare that a
 dead client has left in the queue would lock the key for another second."""
 
-_SEND_AGAIN: Final = "other transactions want these keys, too: send again"
+_SEND_AGAIN: Final = "other transactions are waiting for these keys: try again"
 _COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _COMMAND: Final = msgspec.msgpack.Decoder(
     tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]

@@ -90,11 +90,13 @@ class HttpConnection:
                 request = await self._next_request(limits.head_seconds if is_first else limits.idle_seconds)
             except TimeoutError:
                 if is_first or self._has_begun:
-                    self._refuse("late", f"no whole request head within {limits.head_seconds:g} s")
-                    await self._give_up(error(408, f"send the whole request head within {limits.head_seconds:g} s"))
+                    self._refuse("late", f"the request headers didn't arrive within {limits.head_seconds:g} s")
+                    await self._give_up(
+                        error(408, f"send the request line and headers within {limits.head_seconds:g} s")
+                    )
                 return
             except h11.RemoteProtocolError as malformed:
-                self._refuse("garbage", "no HTTP/1.1 request")  # h11's text quotes the line, which may hold a token
+                self._refuse("garbage", "not an HTTP/1.1 request")  # h11's text quotes the line, which may hold a token
                 await self._give_up(self._explain(malformed))
                 return
             if request is None:
@@ -164,8 +166,8 @@ class HttpConnection:
         """Return an answer that tells the caller why its bytes are no request."""
         status = malformed.error_status_hint
         if status == 431:
-            return error(431, f"request line and headers may have {self._port.limits.head_bytes} bytes together")
-        return error(status, f"this is no HTTP/1.1 request: {malformed}")
+            return error(431, f"the request line and headers must not exceed {self._port.limits.head_bytes} bytes")
+        return error(status, f"not an HTTP/1.1 request: {malformed}")
 
     def _refuse(self, reason: str, text: str) -> None:
         """Count and log a connection that is about to be closed."""
@@ -196,13 +198,13 @@ class HttpConnection:
             packets.append(self._http.send(h11.Data(data=answer.body)))
         packets.append(self._http.send(h11.EndOfMessage()))
         if self._writer.transport.is_closing():  # uvloop raises RuntimeError for a write to a closed one
-            raise ConnectionResetError("the caller left before its answer")
+            raise ConnectionResetError("the client disconnected before the response")
         self._writer.write(b"".join(packets))
         try:
             async with asyncio.timeout(self._port.limits.write_seconds):
                 await self._writer.drain()
         except TimeoutError:
-            self._refuse("stalled", "it takes no answers")
+            self._refuse("stalled", "the client doesn't read responses")
             raise
 
     async def _linger(self) -> None:

@@ -57,7 +57,7 @@ def waiting_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
 def _status(node: Observed) -> Answer:
     """Return the node's status, or 503 before the node has started."""
     if not node.has_started:
-        return error(503, f"{node.id} has not started yet: ask again in a moment")
+        return error(503, f"{node.id} has not started yet: try again shortly")
     return as_json(own_summary(node.status(), node.shard_overview()))
 
 

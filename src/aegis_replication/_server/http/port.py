@@ -28,8 +28,8 @@ log = logging.getLogger("aegis.node")
 _NO_PAGES: Final[Mapping[str, Page]] = {}
 _LIMITS: Final = HttpLimits()
 _NO_TLS: Final = error(400, "this port requires TLS: use https://")
-_NO_CERTIFICATE: Final = error(403, "this page requires a certificate: show one that `aegis cert client` has made")
-_NO_USER: Final = error(401, "show a user's token or certificate", ("WWW-Authenticate", "Bearer"))
+_NO_CERTIFICATE: Final = error(403, "this page requires a certificate: present one created by `aegis cert client`")
+_NO_USER: Final = error(401, "present a user's token or certificate", ("WWW-Authenticate", "Bearer"))
 _PROBES: Final = ("/livez", "/readyz")  # orchestrators ask for these, and can't show a certificate
 _SIGN_IN: Final = "/ui"  # holds no data, and asks a browser's user for a token
 
@@ -113,21 +113,21 @@ class HttpPort:
         connection = HttpConnection(self, reader, writer)
         alike = sum(each.remote == connection.remote for each in self.connections)
         surplus, limit = max(
-            (len(self.connections) - self.limits.connections, f"{self.limits.connections} connections here"),
+            (len(self.connections) - self.limits.connections, f"{self.limits.connections} connections"),
             (
                 alike - self.limits.connections_per_address,
-                f"{self.limits.connections_per_address} connections from you",
+                f"{self.limits.connections_per_address} connections from your address",
             ),
         )
         if surplus >= 0:
             self.count_refusal("surplus")
-            self.report.log_change("surplus", f"turned {connection.remote} away: {len(self.connections)} connections")
+            self.report.log_change("surplus", f"rejected {connection.remote}: {len(self.connections)} connections")
         if surplus >= self.limits.surplus:
             writer.transport.abort()
             return
         self.connections.add(connection)
         if surplus >= 0:
-            reason = f"{self.node} has {limit}, its limit: close some, or come later"
+            reason = f"{self.node} has reached its limit of {limit}: close some, or try again later"
             connection.start(error(503, reason, ("Retry-After", "5")))
         else:
             connection.start(None)
@@ -186,14 +186,14 @@ class HttpPort:
     async def _find_page(self, request: Request) -> Answer:
         """Return the page that is asked for, or why there is none."""
         if request.method not in ("GET", "HEAD"):
-            return error(405, "everything here is read-only: use GET or HEAD", ("Allow", "GET, HEAD"))
+            return error(405, "all pages are read-only: use GET or HEAD", ("Allow", "GET, HEAD"))
         if request.has_body:
-            return error(413, "no page here takes a body: leave it out")
+            return error(413, "a request must not have a body")
         if self._is_private and not _is_own_name(request.host):
-            return error(421, "this port is for this machine only: ask for it as localhost or by its address")
+            return error(421, "this port serves only the local machine: use localhost or its IP address as the host")
         page = self.pages.get(request.path)
         if page is None:
-            return error(404, f"there is no such page; there are {', '.join(self.pages)}")
+            return error(404, f"no such page; the pages are {', '.join(self.pages)}")
         try:
             answer = page(request)
             return answer if isinstance(answer, Answer) else await answer
@@ -201,7 +201,7 @@ class HttpPort:
             if request.path not in self._failed:  # one log line is enough to find the bug
                 self._failed.add(request.path)
                 log.exception("node=%s port=http: the page %s failed", self.node, request.path)
-            return error(500, "this page failed; the node's log says why")
+            return error(500, "this page failed: see the node's log")
 
 
 def _is_own_name(host: str) -> bool:

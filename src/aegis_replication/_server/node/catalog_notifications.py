@@ -8,11 +8,13 @@ from aegis_replication.config.sharding import ShardSettings
 
 log = logging.getLogger("aegis.node")
 
-DECOMMISSIONED: Final = "is decommissioned: its shards are on other nodes. Stop it; its directory can be deleted"
+DECOMMISSIONED: Final = (
+    "is decommissioned: its replicas have moved to other nodes. Stop it; its directory can be deleted"
+)
 
 STAYS_UNSHARDED: Final = (
-    "its cluster began without shards and stays so: the settings for shards have no effect. To shard the data, begin "
-    "a new cluster, and fill it by `aegis export` and `aegis import`"
+    "the cluster was bootstrapped without shards, so the sharding settings have no effect. To shard the data, create "
+    "a new cluster and copy the data with `aegis export` and `aegis import`"
 )
 
 

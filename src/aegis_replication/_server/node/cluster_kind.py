@@ -53,6 +53,6 @@ async def greet_cluster(
                 return connection.hello
         if errors != logged:
             logged = errors
-            log.warning("node=%s: not a member yet, waits for the cluster to answer: %s", node, "; ".join(errors))
+            log.warning("node=%s: not a member yet, waiting for the cluster to respond: %s", node, "; ".join(errors))
         seconds = min(2 * seconds, _ATTEMPT_SECONDS_MAX)
         await asyncio.sleep(_PAUSE_SECONDS)

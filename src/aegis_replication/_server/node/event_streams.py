@@ -94,7 +94,9 @@ class EventStream:
                 if self._is_closed:
                     raise StopAsyncIteration
                 if self._waiter is not None:
-                    raise InvalidArgument("another task waits for this stream already: subscribe once for each task")
+                    raise InvalidArgument(
+                        "another task is already waiting on this stream: subscribe once for each task"
+                    )
                 waiter = self._waiter = asyncio.get_running_loop().create_future()
             try:
                 await waiter

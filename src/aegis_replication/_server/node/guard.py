@@ -24,7 +24,8 @@ WRONG_TOKENS_MAX: Final = 3
 """How many unknown tokens one connection may show. Further ones aren't looked at."""
 
 NOT_ADMITTED: Final = (
-    "not admitted: show the token (AEGIS_TOKEN, --token-file, token=) or the certificate of one of this cluster's users"
+    "not authenticated: present the token (AEGIS_TOKEN, --token-file, token=) or the certificate of a user of this "
+    "cluster"
 )
 """The refusal of an unauthenticated caller. It does not reveal which users or tokens exist."""
 
@@ -159,9 +160,9 @@ class Guard:
         if digest:
             why = "its token is unknown or revoked"
         elif origin.certified is not None:
-            why = f"its certificate names {quoted(origin.certified.name)}, who is no user"
+            why = f"its certificate names {quoted(origin.certified.name)}, who is not a user"
         else:
-            why = origin.subject_error or "it shows neither token nor certificate"
+            why = origin.subject_error or "it presented neither a token nor a certificate"
         return self.failures.note("unauthenticated", origin.address, why)
 
     def _delay(self, client: _ClientState, refusal: Reply, seconds: float) -> None:

@@ -93,8 +93,8 @@ class LogWork:
         room_bytes, why_full = news
         if why_full and not was_full:
             log.warning(
-                "node=%s: %s; until then it refuses writes. While it leads, reads go on; a follower falls behind, and "
-                "answers only reads that may be old",
+                "node=%s: %s; writes are refused until then. A leader still serves reads; a follower falls behind and "
+                "serves only stale reads",
                 self._storage.identity.node,
                 why_full,
             )

@@ -206,7 +206,9 @@ class Node:
         Meanwhile the node votes and stores entries, and clients are told to ask again.
         """
         if self._is_loading:
-            log.info("node=%s: loading its state; it votes meanwhile, and serves clients afterwards", self.id)
+            log.info(
+                "node=%s: loading its state; it can vote now, and will serve clients once the state is loaded", self.id
+            )
             self._loaded = self._loop.create_future()
             try:
                 while not (await asyncio.wait([self._loaded], timeout=_PROGRESS_SECONDS))[0]:
@@ -256,11 +258,11 @@ class Node:
         if self._phase is not Phase.RUNNING:
             return True
         if self.has_successors:
-            log.info("node=%s: draining: others are to lead what this node leads", self.id)
+            log.info("node=%s: draining: transferring leadership to other nodes", self.id)
         longest = 3.0 * self.options.config.election_timeout_max_ms / 1000.0
         is_done = await self._drain.run(longest if timeout is None else timeout)
         if self.has_successors:
-            outcome = "drained: it leads nothing any more" if is_done else "leadership transfer did not complete"
+            outcome = "drained: it no longer leads any group" if is_done else "leadership transfer did not complete"
             log.info("node=%s: %s", self.id, outcome)
         self.news.streams.tell([Drained(is_done)])
         return is_done
@@ -295,7 +297,7 @@ class Node:
             self._loaded.set_exception(error)  # `start` raises it, and stops
             return
         is_bug = not isinstance(error, EXPECTED_FAILURES)
-        log.critical("node=%s: stopped by itself: %s", self.id, error, exc_info=is_bug)
+        log.critical("node=%s: stopped after a failure: %s", self.id, error, exc_info=is_bug)
         for line in self.engine.recorder.story():
             log.error("story %s", line)
         self._failed.set_result(error)
@@ -453,7 +455,7 @@ class Node:
         if self._settings.replicated is not self._followed.settings:
             self._settings.apply()
         if self.guard.follow_rules():
-            self._turn.send_back("the access rules have changed: ask again")
+            self._turn.send_back("the access rules have changed: try again")
 
     def _on_timer(self, late_ms: float) -> None:
         """Run the turn that is due, and write a mark to the log if one is due."""
@@ -481,8 +483,8 @@ class Node:
         if has_others and late_ms > timeout_ms and now >= self._next_warning_at:
             self._next_warning_at = now + _WARNING_SECONDS
             log.warning(
-                "node=%s: the event loop stalled for %.0f ms: an election may follow. Run what blocks it in a "
-                "thread, give the machine more CPU, or raise election_timeout (%d late turns so far)",
+                "node=%s: the event loop stalled for %.0f ms: an election may follow. Move blocking code to a thread, "
+                "give the machine more CPU, or raise election_timeout (%d stalls so far)",
                 self.id,
                 late_ms,
                 self.slow_turns,

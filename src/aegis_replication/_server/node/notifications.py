@@ -39,9 +39,9 @@ class Notifications:
         """`joins` is true if the node's directory was created to join a cluster, not to bootstrap one."""
         self._node = node
         self._without_members = (
-            "waits until a cluster adds it"
+            "waiting to be added to a cluster"
             if joins
-            else "has no members yet: it begins a cluster, unless members of an earlier one call it"
+            else "has no members yet: it will bootstrap a cluster unless members of an existing one contact it"
         )
         self.observers: list[Callable[[Any], None]] = []
         self.streams = EventStreams()
@@ -82,9 +82,9 @@ class Notifications:
             self._node,
             "forward" if event.leap_ms > 0 else "back",
             abs(event.leap_ms) / 1000.0,
-            "stamps of entries follow it from now on"
+            "log timestamps follow the new time"
             if event.is_followed
-            else "stamps of entries go on without it, and follow if it stays so for a minute: check its time service",
+            else "log timestamps ignore the change unless it lasts for a minute: check the time service",
         )
 
     def _log_role(self, change: RoleChanged) -> None:
@@ -127,7 +127,7 @@ class Notifications:
             ",".join(members.outgoing),
             ",".join(members.learners),
             members.lease_ms,
-            "these are the members" if members.members else self._without_members,
+            "current membership" if members.members else self._without_members,
         )
 
     def log_snapshot(self, what: str, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> None:
@@ -145,7 +145,7 @@ class Notifications:
 
     def on_freed(self, shard: GroupId) -> None:
         """Log that the disk holds nothing of a shard any more, and forget the shard."""
-        log.info("group=%d node=%s: freed its replica: the shard has moved away", shard, self._node)
+        log.info("group=%d node=%s: deleted its replica: the shard has moved to another node", shard, self._node)
         for table in (self.elections, self.leader_changes, self._leaders, self._members):
             table.pop(shard, None)
         self.streams.forget(shard)

@@ -46,7 +46,7 @@ class Phase(Enum):
 
 NOT_RUNNING: Final = {
     Phase.NEW: "has not started yet",
-    Phase.READING: "loading, 0 %: reads its log",
+    Phase.READING: "loading, 0 %: reading its log",
     Phase.STOPPED: "has stopped",
 }
 
@@ -58,12 +58,12 @@ def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, fl
     the disk has been busy with one flush for `flush_seconds`.
     """
     if failure is not None:
-        return {"failed": f"stopped by itself: {failure}"}
+        return {"failed": f"stopped after a failure: {failure}"}
     is_stuck, is_hanging = overdue_seconds > OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX
     return {
         "failed": "",
-        "turn": f"its next turn is overdue for {overdue_seconds:.0f} s" if is_stuck else "",
-        "disk": f"the disk has not answered a flush for {flush_seconds:.0f} s" if is_hanging else "",
+        "turn": f"its event loop has been stalled for {overdue_seconds:.0f} s" if is_stuck else "",
+        "disk": f"a disk flush has been pending for {flush_seconds:.0f} s" if is_hanging else "",
     }
 
 
@@ -87,7 +87,7 @@ class Readiness:
             return self._check_replicas([*engine.replicas.values()], is_draining)
         serving = [each for each in engine.replicas.values() if each is engine.home or self._counts(each, engine)]
         checks = self._check_replicas(serving, is_draining)
-        checks["shards"] = "" if engine.catalog.revision else "knows no shards yet"
+        checks["shards"] = "" if engine.catalog.revision else "has not received the shard map yet"
         if is_decommissioned(engine):
             checks["member"] = DECOMMISSIONED
         return checks
@@ -105,7 +105,7 @@ class Readiness:
         checks = {
             "running": "",
             "loading": next((each.loading for each in replicas if each.loading), ""),
-            "draining": "is draining: it stops soon" if is_draining else "",
+            "draining": "is draining and will stop soon" if is_draining else "",
         }
         for replica in replicas:
             for name, problem in self.check_replica(replica).items():
@@ -135,7 +135,7 @@ class Readiness:
             self._targets[group] = max(raft.log.committed, told)
         target = self._targets.get(group)
         if target is None:
-            return f"does not know yet up to where group {group} is committed"
+            return f"does not know the commit index of group {group} yet"
         if replica.applied < target:
             return f"has applied {replica.applied} of {target} entries of group {group} since its start"
         self._targets[group] = 0
@@ -148,8 +148,8 @@ def _lack_of_space(replica: Replica) -> str:
     if not replica.full or not isinstance(role, Follower) or role.told_commit <= replica.applied:
         return ""
     return (
-        f"has applied {replica.applied} of {role.told_commit} entries of group {replica.group}, and has no room for "
-        f"more: {replica.full}. Until then it answers only reads that may be old"
+        f"has applied {replica.applied} of {role.told_commit} entries of group {replica.group}, and has no disk space "
+        f"for more: {replica.full}. Until then it serves only stale reads"
     )
 
 

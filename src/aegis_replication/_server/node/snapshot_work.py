@@ -155,7 +155,7 @@ class SnapshotWork:
         try:
             data, total = self.sendable(group).read(group, meta.id, offset, request.size_bytes)
         except CorruptRecord as error:
-            log.error("group=%d node=%s: %s: another snapshot is taken instead", group, self._node, error.what)
+            log.error("group=%d node=%s: %s: taking another snapshot instead", group, self._node, error.what)
             self._answer(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
         except StorageError as error:  # no answer: the engine asks again once the transfer has stalled for a while
             log.warning("group=%d node=%s: %s: %s waits", group, self._node, error, request.target)
@@ -196,7 +196,7 @@ class SnapshotWork:
             receiver.reopen(group, request.meta, request.total_bytes)
             held = await self._in_thread(receiver.verify_reopened, group)
             log.info(
-                "node=%s group=%d: goes on with %s's snapshot %s: %d of %d bytes are here",
+                "node=%s group=%d: resuming %s's snapshot %s: %d of %d bytes received",
                 *(self._node, group, request.source, request.meta.id, held, request.total_bytes),
             )
         wanted = receiver.receive(group, request.meta, request.offset, request.total_bytes, request.data)
@@ -205,7 +205,7 @@ class SnapshotWork:
             await self._in_thread(receiver.publish, group)
             await self._in_thread(snapshots.remove, receiver.enter(group))
             self._notifications.log_snapshot(
-                f"has the whole snapshot of {request.source}", group, request.meta, request.total_bytes
+                f"received the complete snapshot from {request.source}", group, request.meta, request.total_bytes
             )
         elif receiver.unflushed_bytes(group) >= _UNFLUSHED_BYTES_MAX:
             await self._in_thread(receiver.flush, group)
@@ -226,7 +226,7 @@ class SnapshotWork:
         """Log why a chunk can't be stored, unless that was logged last."""
         if str(error) != self._last_complaint:
             self._last_complaint = str(error)
-            log.error("node=%s group=%d: %s's snapshot isn't taken: %s", self._node, group, request.source, error)
+            log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, request.source, error)
 
     # --- a group that has left this node ---
 
@@ -248,7 +248,9 @@ class SnapshotWork:
                 await self._in_thread(self._storage.snapshots.delete_all, group)
                 break
             except DiskFailed as error:
-                log.error("group=%d node=%s: %s. Look at the disk; it is tried again", group, self._node, error)
+                log.error(
+                    "group=%d node=%s: %s. Check the disk; the operation will be retried", group, self._node, error
+                )
                 await asyncio.sleep(_DROP_PAUSE_SECONDS)
         if self._store_work is not None:
             self._store_work.state.drop(group)
@@ -287,6 +289,6 @@ def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:
     except (CorruptRecord, OSError) as error:
         found = error.what if isinstance(error, CorruptRecord) else str(error)
         raise DiskFailed(
-            f"a leader's snapshot was flushed, and can't be read back: {found}. Look at the disk, and start the node "
-            "again: it asks the others for what is damaged"
+            f"a snapshot from the leader was flushed, but can't be read back: {found}. Check the disk and restart the "
+            "node, which then fetches the damaged data from its peers"
         ) from error

@@ -59,9 +59,9 @@ def check_store(store: str, machines: Iterable[Machine], *, has_directory: bool)
     if store != "disk":
         return
     if not has_directory:
-        raise ConfigError("store = 'disk' needs a data directory: give a path, or leave store out")
+        raise ConfigError("store = 'disk' needs a data directory: give a path, or omit store")
     if any(store_owner(machine) is None for machine in machines):
-        raise ConfigError("store = 'disk' holds keys and values, not the state of another machine: leave store out")
+        raise ConfigError("store = 'disk' supports only the key-value store, not another state machine: omit store")
     require_engine()
 
 
@@ -191,16 +191,19 @@ def differing_peers(config: RaftConfig, replicas: Iterable[Replica]) -> str:
         strangers, missing = given - configuration.members, set(configuration.voters) - given
         if not configuration.members or not (strangers or (missing and config.peers)):
             continue
-        text = f"its peers are given as {_names(given)}, its directory knows {_names(configuration.members)} as members"
+        text = (
+            f"its peers are configured as {_names(given)}, but its data directory lists "
+            f"{_names(configuration.members)} as members"
+        )
         if strangers:
             text += (
-                f". Not members: {_names(strangers)}. Add them with `aegis node add` or add_node(), or take them off "
-                "the list if they were removed"
+                f". Not members: {_names(strangers)}. Add them with `aegis node add` or add_node(), or delete them "
+                "from the peers if they were removed from the cluster"
             )
         if missing:
             text += (
-                f". Not on the list: {_names(missing)}. Name them too: if this directory is ever lost, the node asks "
-                "those on the list about its cluster"
+                f". Missing from the peers: {_names(missing)}. List them too: if this directory is ever lost, the "
+                "node contacts its configured peers to find its cluster"
             )
         return text
     return ""

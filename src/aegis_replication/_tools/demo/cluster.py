@@ -53,7 +53,7 @@ def demo_cluster(
         raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even number adds no fault tolerance")
     ports = _remembered_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
     if port not in (None, ports[0]):
-        raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: leave --port out")
+        raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: omit --port")
     directory.mkdir(parents=True, exist_ok=True)
     _remember_shards(directory, strategy if strategy == "range" else shards)
     (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
@@ -87,7 +87,7 @@ def _remember_shards(directory: Path, shards: int | str | None) -> None:
         path.write_text(f"{shards}\n")
     held = path.read_text().strip() if path.exists() else ""
     if held != str(shards or ""):
-        cure = "give --strategy range" if held == "range" else f"give --shards {held}" if held else "leave --shards out"
+        cure = "give --strategy range" if held == "range" else f"give --shards {held}" if held else "omit --shards"
         raise ConfigError(f"--data {directory} holds a demo with {held or 'no'} shards: {cure}")
 
 
@@ -99,7 +99,7 @@ def _remembered_ports(directory: Path, nodes: int) -> list[int]:
         if not isinstance(ports, list) or not all(isinstance(port, int) for port in ports):
             raise ValueError("not a list of ports")
     except (OSError, ValueError):
-        raise ConfigError(f"--data {directory}: not empty, and not a demo's: give a new directory") from None
+        raise ConfigError(f"--data {directory}: not empty, and not created by a demo: give a new directory") from None
     if len(ports) != 2 * nodes:
         raise ConfigError(f"--data {directory} holds a demo of {len(ports) // 2} nodes: give --nodes {len(ports) // 2}")
     for port in ports:

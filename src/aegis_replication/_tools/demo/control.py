@@ -67,7 +67,7 @@ class Control:
             self._lock = self._files.lock(str(self._directory / "lock"), str(os.getpid()).encode())
         except BlockingIOError:
             running = read_state(self._directory).get("pid", "?")
-            raise ConfigError(f"a demo is running already (process {running}): stop it with Ctrl-C there") from None
+            raise ConfigError(f"a demo is already running (process {running}): stop it with Ctrl-C there") from None
         path = self._directory / "control"
         path.unlink(missing_ok=True)
         self._server = await asyncio.start_unix_server(self._on_connection, str(path), limit=_LINE_BYTES_MAX)

@@ -77,7 +77,7 @@ class Playground:
             raise ConfigError(f"{do!r} is not a demo command: use kill or start")
         node = self._cluster.nodes.get(str(name))
         if node is None:
-            raise ConfigError(f"no node {name!r} here: there are {', '.join(self._cluster.nodes)}")
+            raise ConfigError(f"no node {name!r}: the nodes are {', '.join(self._cluster.nodes)}")
         return {"said": await (self._kill(node) if do == "kill" else self._start(node))}
 
     async def _kill(self, node: NodeProcess) -> str:
@@ -89,13 +89,17 @@ class Playground:
         self._tell(f"{node.node} killed (SIGKILL)")
         alive = sum(each.is_running for each in self._cluster.nodes.values())
         if 2 * alive <= len(self._cluster.nodes):
-            effect = "nothing moves, and shards without one wait" if self._cluster.sharding else "reads and writes wait"
+            effect = (
+                "no replicas move, and shards without a majority are blocked"
+                if self._cluster.sharding
+                else "reads and writes are blocked"
+            )
             self._tell(f"{alive} of {len(self._cluster.nodes)} nodes left: no majority, so {effect}")
         return f"killed {node.node}; start it again with  aegis demo start {node.node}"
 
     async def _start(self, node: NodeProcess) -> str:
         if node.is_running:
-            raise ConfigError(f"{node.node} is running already: aegis demo kill {node.node}")
+            raise ConfigError(f"{node.node} is already running: aegis demo kill {node.node}")
         await asyncio.to_thread(node.start)
         self._expected_dead.discard(node.node)
         self._tell(f"{node.node} started from its disk")
@@ -161,7 +165,7 @@ class Playground:
                     continue
                 if (name, process.pid) not in self._reported:
                     self._reported.add((name, process.pid))
-                    self._tell(f"{name} ended by itself (exit code {process.returncode}):")
+                    self._tell(f"{name} exited unexpectedly (exit code {process.returncode}):")
                     for line in node.log_tail().splitlines():
                         self._say(f"  {line}")
             await asyncio.sleep(_POLL_SECONDS)

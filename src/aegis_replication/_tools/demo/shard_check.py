@@ -120,7 +120,8 @@ class ShardTrial:
         began = time.monotonic()
         await asyncio.to_thread(self._cluster.forget, node)
         self._progress.say(
-            f"  killed {node} for good, with {len(sizes)} replicas; it counts as lost in {_REPLACE_AFTER_MS / 1000:g} s"
+            f"  killed {node} permanently, with {len(sizes)} replicas; it will be declared lost in "
+            f"{_REPLACE_AFTER_MS / 1000:g} s"
         )
         await self._wait(database, lambda now: not now.under_replicated and not _holds_any(node, now))
         self.metrics.repaired_s = round(time.monotonic() - began, 1)
@@ -158,7 +159,9 @@ class ShardTrial:
             if ended := [name for name, node in self._cluster.nodes.items() if not node.is_running]:
                 raise self._cluster.with_log_tails(Unavailable(f"{', '.join(ended)} ended"), *ended)
             if time.monotonic() > deadline:
-                stuck = Unavailable(f"the shards aren't at rest, and no replica has moved for {_MOVE_TIMEOUT_S:.0f} s")
+                stuck = Unavailable(
+                    f"the shards haven't converged, and no replica has moved for {_MOVE_TIMEOUT_S:.0f} s"
+                )
                 raise self._cluster.with_log_tails(stuck, *self._cluster.nodes)
             await asyncio.sleep(_POLL_SECONDS)
         return overview

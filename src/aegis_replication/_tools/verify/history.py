@@ -147,7 +147,7 @@ def _validation_error(record: Record) -> str:
         has_answer = record.result is not None or record.returned_ns is not None
         return f"an answer to a request whose outcome is {record.outcome}" if has_answer else ""
     if record.returned_ns is None:
-        return "outcome ok without `returned_ns`: when did the answer come?"
+        return "outcome ok without `returned_ns`, the time of the response"
     if record.returned_ns < record.called_ns:
         return f"answered at {record.returned_ns} ns, before it was called at {record.called_ns} ns"
     if record.op == "increment" and isinstance(record.result, bool):

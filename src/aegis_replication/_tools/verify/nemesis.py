@@ -141,7 +141,7 @@ class Nemesis:
                     continue
                 words = f"{name} ended with exit code {node.process.poll()}: {node.log_tail(1)}"
                 self.ended.append(words)
-                if "bug of ours" in words:
+                if "internal error" in words:
                     self.wrong.append(words)
                 await asyncio.sleep(_RESTART_SECONDS)
                 if name not in self._down and self._cluster.nodes.get(name) is node:

@@ -229,7 +229,7 @@ def _validate(plan: VerifyPlan) -> None:
     if plan.workload == "bank" and plan.keys < 2:
         raise InvalidArgument(f"--keys {plan.keys}: the bank workload needs at least 2 accounts")
     if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNFIT_FAULTS]):
-        raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that one node has; leave them out")
+        raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that only one node has; omit them")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")

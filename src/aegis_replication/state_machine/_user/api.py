@@ -48,31 +48,32 @@ _OF_CALLS = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consistency", "
 
 
 def command(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
-    """Mark a method that changes the state. A call of it is proposed, and runs on every replica.
+    """Mark a method that changes the state. Each call is written to the log and runs on every replica.
 
-    If it raises, the caller gets CommandFailed with the error's type and text, and the state is as it was before.
+    If the method raises, its changes are rolled back, and the caller gets CommandFailed with the exception's type and
+    message.
     """
     setattr(method, MARK, COMMAND_KIND)
     return cast("Marked[P, R]", method)
 
 
 def query(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
-    """Mark a method that only reads. It runs on the replica that answers. It raises if it tries to change the state."""
+    """Mark a read-only method, which runs on the replica that serves the call. Changing the state in it is an error."""
     setattr(method, MARK, QUERY_KIND)
     return cast("Marked[P, R]", method)
 
 
 class StateMachine:
-    """The base of machines of your own.
+    """The base class of user-defined replicated state machines.
 
-    The state is what the class annotates, with types that msgspec can encode: numbers, text, bytes, dates, enums,
-    lists, tuples, sets, dicts, dataclasses, msgspec.Struct. An attribute starts with its value in the class body, or
-    with what `__init__` sets. Attributes without annotation are refused, since no snapshot would hold them.
+    The state consists of the annotated attributes. Their types must be encodable by msgspec: numbers, text, bytes,
+    dates, enums, lists, tuples, sets, dicts, dataclasses and msgspec.Struct. An attribute's initial value comes from
+    the class body or from `__init__`. Attributes without an annotation are rejected, because snapshots would omit them.
 
-    Beside its own work, a command costs a few microseconds for each key of a dict attribute that it uses. For every
-    other attribute that it uses and that can change in place (a list, a set, an object), it costs one encoding of the
-    whole value. So keep what grows in a dict attribute. Values don't keep their identity from one command to the next:
-    hold no references outside the state, and put no object in two places.
+    A command has an overhead of a few microseconds for each key of a dict attribute that it uses. For every other
+    mutable attribute that it uses (a list, a set, an object), the whole value is encoded once. Keep growing data in a
+    dict attribute. Values don't keep their identity between commands: don't hold references from outside the state, and
+    don't store one object in two places.
     """
 
     _aegis_attributes: ClassVar[tuple[str, ...]] = ()
@@ -93,11 +94,11 @@ class StateMachine:
         super().__init_subclass__(**kwargs)
         if "__slots__" in cls.__dict__:
             raise InvalidArgument(
-                f"{cls.__qualname__} has __slots__: leave them out, its annotations say what is state"
+                f"{cls.__qualname__} has __slots__: remove them, because the class's annotations define its state"
             )
         own = [name for name, hint in inspect.get_annotations(cls).items() if not _is_class_variable(hint)]
         if taken := {"clock_ms", "index"}.intersection(own):
-            raise InvalidArgument(f"{cls.__qualname__}.{taken.pop()} is what every machine has: choose another name")
+            raise InvalidArgument(f"{cls.__qualname__}.{taken.pop()} is a reserved name: choose another name")
         own += [name for name in cls._aegis_attributes if name in cls.__dict__ and name not in own]
         _require_no_hidden_state(cls, {*own, *cls._aegis_attributes})
         for name in own:
@@ -129,7 +130,8 @@ class StateMachine:
             )
         if name in ("clock_ms", "index") and REPLICATED in self.__dict__:
             raise InvalidArgument(
-                f"{type(self).__qualname__}.{name} is what the log says: keep yours under another name"
+                f"{type(self).__qualname__}.{name} is set from the log and is read-only: use another name for your "
+                "attribute"
             )
         object.__setattr__(self, name, value)
 
@@ -220,14 +222,16 @@ class Method:
         self.name = function.__name__
         where = function.__qualname__
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-            raise InvalidArgument(f"{where} is async or a generator: a replicated method runs to its end at once")
+            raise InvalidArgument(
+                f"{where} is async or a generator: a replicated method must be an ordinary synchronous function"
+            )
         hints = hints_of(function, where)
         self.signature = inspect.signature(function)
         fields = [_field(where, each, hints) for each in list(self.signature.parameters.values())[1:]]
         if taken := sorted(_OF_CALLS[kind].intersection(self.signature.parameters)):
-            raise InvalidArgument(f"{where}: parameter {taken[0]} is what callers tell the client: choose another name")
+            raise InvalidArgument(f"{where}: parameter {taken[0]} is reserved for client options: choose another name")
         if "return" not in hints:
-            raise InvalidArgument(f"{where} doesn't say what it returns: add `-> None` or the type")
+            raise InvalidArgument(f"{where} has no return annotation: add `-> None` or the type")
         self.result = _codec(hints["return"], f"{where}: its result")
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _message(self.name, fields)
@@ -313,7 +317,7 @@ def _field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> A
     """Return a parameter as a field of a message. Raises InvalidArgument, which says what to change, if it can't be."""
     name = parameter.name
     if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
-        raise InvalidArgument(f"{where}: parameter {name} is variable or keyword-only: make it an ordinary one")
+        raise InvalidArgument(f"{where}: parameter {name} is variadic or keyword-only: make it an ordinary one")
     if name not in hints:
         raise InvalidArgument(f"{where}: parameter {name} has no type: annotate it")
     try:

@@ -224,7 +224,7 @@ class UserMachine:
         self.kind = type(machine).__name__
         self.machine = machine
         if REPLICATED in machine.__dict__:
-            raise InvalidArgument(f"this {self.kind} is replicated already: give each node an instance of its own")
+            raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")
         self._journal = Journal()
         self._attributes = _attributes(machine, codec)
         for name, attribute in self._attributes.items():
@@ -232,13 +232,14 @@ class UserMachine:
                 raise InvalidArgument(f"{attribute.where} has no value: set it in __init__ or in the class body")
             if lost := lost_type(machine.__dict__[name]):
                 raise InvalidArgument(
-                    f"{attribute.where} begins with a {lost}, which no snapshot gives back as one: {instead_of(lost)}"
+                    f"{attribute.where} is initialized with a {lost}, whose type a snapshot doesn't preserve: "
+                    f"{instead_of(lost)}"
                 )
             try:
                 machine.__dict__[name] = attribute.settled(machine.__dict__[name], self._journal)
             except TypeError as error:
                 raise InvalidArgument(
-                    f"{attribute.where} begins with a value that is not of its type: {error}"
+                    f"{attribute.where} has an initial value that doesn't match its type: {error}"
                 ) from None
         # The first value of each attribute, encoded, for attributes that an older snapshot lacks.
         self._beginning = {name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()}
@@ -284,8 +285,8 @@ class UserMachine:
                 journal.commit()  # after `answer` has copied the result, which may be a part of the state
             except MemoryError:  # only this node lacks memory: it must stop, or its state would differ
                 raise MemoryError(
-                    f"{method.name} took more memory than this node has. Should it end every node, let it refuse such "
-                    "arguments by raising an error, and start them again: it was carried out nowhere"
+                    f"{method.name} ran out of memory on this node. If it stops every node, change it to reject such "
+                    "arguments by raising an error, and restart the nodes: the command was not applied anywhere"
                 ) from None
             except RecursionError as error:
                 journal.rollback()
@@ -369,9 +370,13 @@ class UserMachine:
         stream = iter(pieces)
         head = _HEAD_DECODER.decode(next(stream, b""))
         if head.kind != self.kind:
-            raise WrongIdentity(f"a snapshot of {head.kind}, for {self.kind}: start this node with the former")
+            raise WrongIdentity(
+                f"a snapshot of {head.kind} can't be restored into {self.kind}: start this node with {head.kind}"
+            )
         if head.format_version != FORMAT_VERSION:
-            raise IncompatibleVersion(f"a state of format {head.format_version}: this program knows {FORMAT_VERSION}")
+            raise IncompatibleVersion(
+                f"a state of format {head.format_version}: this release supports {FORMAT_VERSION}"
+            )
         if unknown := sorted(set(head.attributes) - set(self._attributes)):
             raise IncompatibleVersion(
                 f"a snapshot of {self.kind} holds {', '.join(unknown)}, which this class doesn't have: {_CURE}"
@@ -473,7 +478,8 @@ def instance_of(cls: type[StateMachine]) -> StateMachine:
         signature(cls).bind()
     except TypeError as error:
         raise InvalidArgument(
-            f"{cls.__qualname__}: {error}: every replica makes its own, so give the parameters of __init__ defaults"
+            f"{cls.__qualname__}: {error}: every replica creates its own instance, so all parameters of __init__ need "
+            "defaults"
         ) from None
     return cls()
 
@@ -500,5 +506,5 @@ def machine_for(machine: Any = None) -> Machine:
         whole: Machine = machine
         return whole
     raise InvalidArgument(
-        f"{machine!r} is no state machine: derive from StateMachine, or leave it out for a key-value store"
+        f"{machine!r} is not a state machine: derive from StateMachine, or omit it for a key-value store"
     )

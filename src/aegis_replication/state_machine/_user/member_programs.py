@@ -36,7 +36,8 @@ _DESCRIPTION_BYTES_MAX: Final = 3_000
 """The space in a handshake for the descriptions of a key-value machine and its classes."""
 
 MIXED_PYTHON: Final = (
-    "a command may come to other results there, such as sums of floats, and divide the replicas; upgrade all nodes soon"
+    "a command may give different results, such as sums of floats, and make the replicas diverge; upgrade all nodes "
+    "soon"
 )
 """Why one class should not run on several minor versions of Python for long."""
 
@@ -286,8 +287,8 @@ class MemberPrograms:
         for node, program in self._differing.items():
             if program and (why := program.find_obstacle(asked, arguments[:count], self._is_same(asked))):
                 raise InvalidCommand(
-                    f"{node} runs a program whose {why}: start {node} with the caller's version first, or remove it "
-                    "from the members if it is gone for good. Nothing was done"
+                    f"{node} runs a version whose {why}: start {node} with the caller's version first, or remove it "
+                    "from the members if it is permanently gone. Nothing was done"
                 )
         return _encode((session, sequence, floor, [tag, *arguments[:count]]))
 
@@ -368,7 +369,7 @@ class MemberPrograms:
             if not program.find_obstacle(asked, arguments, _anything) and len(arguments) <= len(asked.parameters):
                 why = self._own_program.find_obstacle(asked, arguments, _anything)
                 return (
-                    f"{leader}, which leads, runs a program whose {why}: start {leader} with the caller's version first"
+                    f"{leader}, which leads, runs a version whose {why}: start {leader} with the caller's version first"
                     if why
                     else ""
                 )

@@ -123,7 +123,7 @@ class _Walk:
             case inspect.Metadata(type=inner):
                 return self.visit(inner)
             case inspect.AnyType():
-                raise Unsupported("is not typed all through: write what it holds, such as dict[str, int] or list[str]")
+                raise Unsupported("is not fully typed: specify the element types, such as dict[str, int] or list[str]")
             case _ if isinstance(info, _ATOMS):
                 return Shape()
             case inspect.ByteArrayType():

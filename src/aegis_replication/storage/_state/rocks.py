@@ -161,7 +161,7 @@ class RocksEngine:
         """Return the error to raise for one of RocksDB, and record damage or a full disk."""
         text = str(error)
         if _FULL in text:
-            self.full = f"the disk of {self.path} is full: make room on it"
+            self.full = f"the disk of {self.path} is full: free some space"
             return DiskFailed(self.full)
         if self.damage is None and any(sign in text for sign in _DAMAGED):
             self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", text)

@@ -96,7 +96,9 @@ class _Outside(Relay):
         if ONLY_TCP_START.encode() in self._first:
             return OnlyTcp(ONLY_TCP)
         if not self._first:
-            return self.error or ConnectionError("closed without an answer in HTTP/2, as by a program without gRPC")
+            return self.error or ConnectionError(
+                "closed without an HTTP/2 response, so the server may not support gRPC"
+            )
         if not is_http2_answer(self._first):
             return ConnectionError(
                 f"the answer is not HTTP/2, which gRPC needs: it begins with {quoted(self._first, 16)}"
@@ -173,10 +175,12 @@ class _DialedStream(StreamTransport):
         if code == grpc.StatusCode.OK:
             return None
         if not self.has_received:
-            return ConnectionError(f"no node took the gRPC call: it must run, and a proxy must route /{SERVICE}/ to it")
+            return ConnectionError(
+                f"no node accepted the gRPC call: check that the node is running; a proxy must route /{SERVICE}/ to it"
+            )
         if not self._was_reset or details == _WRITE_FAILED:
             return ConnectionError(
-                f"the gRPC stream broke after {seconds:.0f} s: the node has ended, or a proxy cuts long streams"
+                f"the gRPC stream broke after {seconds:.0f} s: the node has stopped, or a proxy cuts long streams"
             )
         return StreamCut(
             f"a proxy cut the gRPC stream after {seconds:.0f} s ({code.name}: {quoted(details, 120)}): if the node is "

@@ -67,14 +67,17 @@ class Health:
     ) -> AsyncIterator[str | None]:
         """Count a call during the block, and give the service that it asks for; None for an unknown one."""
         if self._calls >= calls_max:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{calls_max} others ask for health: ask later")
+            await context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                f"{calls_max} health checks are already in progress: try again later",
+            )
         self._calls += 1
         try:
             try:
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
                     service = decode_field(await anext(requests)).decode(errors="replace")
             except (TimeoutError, StopAsyncIteration, ProtocolError):
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no HealthCheckRequest came")
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no HealthCheckRequest was received")
             yield service if service in self.checks else None
         finally:
             self._calls -= 1

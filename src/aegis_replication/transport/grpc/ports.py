@@ -18,9 +18,9 @@ from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
 
 class GrpcPeerTransport(TcpPeerTransport):
-    """Packets between nodes over gRPC. Implements `PeerTransport`, with the arguments of `TcpPeerTransport`.
+    """A `PeerTransport` over gRPC. It takes the arguments of `TcpPeerTransport`.
 
-    With a peer that speaks only TCP it speaks TCP, so a cluster stays whole while it changes its transport.
+    It falls back to TCP for a peer that supports only TCP, so a cluster stays connected while it changes its transport.
     """
 
     kind = "both"
@@ -30,7 +30,7 @@ class GrpcPeerTransport(TcpPeerTransport):
         self.server = GrpcServer(lambda: AcceptedPeer(self), self.on_stranger)
 
     async def start(self, handler: PeerHandler) -> None:
-        """Listen, and dial every peer until `stop`. Raises ConfigError when this node can't listen at its address."""
+        """Start listening, and connect to every peer until `stop`. Raises ConfigError if the address can't be bound."""
         async with self.server.starting():
             await super().start(handler)
 
@@ -48,9 +48,9 @@ class GrpcPeerTransport(TcpPeerTransport):
 
 
 class GrpcClientPort(TcpClientPort):
-    """A node's port for clients over gRPC. Implements `ClientPort`, with the arguments of `TcpClientPort`.
+    """A `ClientPort` over gRPC. It takes the arguments of `TcpClientPort`.
 
-    Clients that speak TCP are served with `takes_tcp`, and otherwise told to use gRPC.
+    With `takes_tcp`, TCP clients are served too. Otherwise they are told to use gRPC.
     """
 
     descriptors_each = DESCRIPTORS_EACH + 2  # the rest is for connections without a stream

@@ -28,7 +28,7 @@ def check_not_forked() -> None:
     """Raise ConfigError in a child that was forked while gRPC's threads ran."""
     if _started_in not in (0, os.getpid()):
         raise ConfigError(
-            f"this process was forked from process {_started_in} after that had used gRPC, which doesn't survive a "
+            f"this process was forked from process {_started_in} after it had used gRPC, which doesn't survive a "
             "fork: fork first, or start processes with multiprocessing's method 'spawn' or 'forkserver'"
         )
 

@@ -56,7 +56,7 @@ class _Connection(Relay):
         """Close the connection of a stranger that sends much. gRPC would keep an unfinished message for each stream."""
         is_too_much = self.is_stranger and self.streams and self._received_bytes > STRANGER_BYTES_MAX
         if is_too_much and not self.transport.is_closing():
-            self._on_refused(f"refused {self.remote}: over {STRANGER_BYTES_MAX:,} bytes without a fitting certificate")
+            self._on_refused(f"refused {self.remote}: over {STRANGER_BYTES_MAX:,} bytes without a valid certificate")
             self.abort()
 
 

@@ -71,7 +71,7 @@ def test_a_cluster_that_replaces_the_first_gets_no_request(kind: type, call: str
             network.restart("ab", **other)
             network.cluster.nodes["c"].crash()
 
-            with pytest.raises(Refused, match="make a new client"):
+            with pytest.raises(Refused, match="create a new client"):
                 await CALLS[call](db)
             assert not network.cluster.requests
 

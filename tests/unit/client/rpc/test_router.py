@@ -486,7 +486,7 @@ def test_a_read_without_any_answer_exceeds_its_deadline() -> None:
         cluster.before = first(1, None)
         db = cluster.client()
 
-        with pytest.raises(DeadlineExceeded, match="a gave no answer") as caught:
+        with pytest.raises(DeadlineExceeded, match="a didn't respond") as caught:
             await db.get("k", timeout=0.4)
 
         assert isinstance(caught.value, TimeoutError)

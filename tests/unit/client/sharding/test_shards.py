@@ -167,7 +167,7 @@ async def test_other_ranges_than_at_the_first_call_end_the_client(cluster: FakeS
 
     cluster.map = cluster.map.with_newer([replace(cluster.map[2], generation=8)])
 
-    with pytest.raises(Refused, match=r"other shards .* make a new client"):
+    with pytest.raises(Refused, match=r"different shards .* create a new client"):
         await db.get(cluster.key_in(2))
 
 

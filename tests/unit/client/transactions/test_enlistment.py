@@ -374,7 +374,7 @@ async def test_misuse_is_refused(shop: Shop) -> None:
     for call, message in [
         (partial(tx.enlist, object()), "has no prepare"),
         (partial(tx.enlist, FakeResource("a b")), "resource name 'a b'"),
-        (partial(tx.enlist, FakeResource("a")), "enlisted already"),
+        (partial(tx.enlist, FakeResource("a")), "already enlisted"),
         (partial(shop.db.recover_resources, shop.a), "give a list"),
         (partial(shop.db.recover_resources, [shop.a, FakeResource("a")]), "two resources are named a"),
         (partial(shop.recover, grace=-1), "grace = -1"),

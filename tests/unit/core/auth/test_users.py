@@ -183,7 +183,7 @@ async def test_the_first_user_waits_for_members_that_are_away_or_older(monkeypat
         await asyncio.sleep(1)
 
         for _ in ("follows", "leads"):
-            with pytest.raises(ChangeRefused, match=f"{away} runs a program that knows no users"):
+            with pytest.raises(ChangeRefused, match=f"{away} runs a version that doesn't support users"):
                 await db.add_user("root", "admin")
             await db.transfer_leader(away)
 

@@ -69,7 +69,7 @@ def test_one_that_holds_entries_is_enough_to_forbid_it_for_good(now_ms: float) -
     asked.note_log("c", True)
 
     assert not asked.may_begin(now_ms)
-    assert "c held entries of this cluster already" in asked.refusal
+    assert "c already had entries of this cluster" in asked.refusal
 
 
 def test_one_that_is_heard_late_forbids_it_too() -> None:

@@ -125,7 +125,7 @@ def test_what_is_so_already_is_answered_at_once(cluster: Engines):
     [
         (Promote("n9"), "UnknownMember", "add it first"),
         (Transfer("n9"), "UnknownMember", "not a member"),
-        (AddLearner("n2"), "MemberExists", "is a voter already"),
+        (AddLearner("n2"), "MemberExists", "is already a voter"),
     ],
 )
 def test_a_refusal_says_which_error_and_what_to_do(cluster: Engines, request_, name, words):

@@ -88,7 +88,7 @@ def test_where_two_replicas_differ_and_nobody_can_say_who_is_right_both_are_name
     cluster.run(5 * EVERY_MS)
 
     assert named(cluster) == {("a", "b")}
-    assert "no majority holds the same" in comparison(cluster, "a").describe()
+    assert "no majority agrees" in comparison(cluster, "a").describe()
 
 
 def test_a_learner_is_compared_too() -> None:

@@ -230,6 +230,6 @@ def test_a_node_that_halts_within_a_long_command_is_at_rest_though_a_read_waits(
     bring(engine, [of_a_later_program])
     replies = [reply for _ in range(5) for reply in engine.take_effects().replies]
 
-    assert "applies nothing more" in replica.halted
+    assert "has stopped applying entries" in replica.halted
     assert not replies
     assert not engine.has_more

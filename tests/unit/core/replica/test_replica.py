@@ -583,5 +583,5 @@ def test_a_follower_without_room_says_which_reads_it_can_not_answer(cluster: Eng
     assert status == wire.OVERLOADED
     assert text.endswith("lacks the newest entries: its disk is full: make room. Ask another node")
     assert cluster.answer(old) == (wire.OK, None)
-    assert "answers only reads that may be old" in Readiness().check_replica(cluster.replica(full))["room"]
+    assert "serves only stale reads" in Readiness().check_replica(cluster.replica(full))["room"]
     assert Readiness().check_replica(cluster.replica(leader))["room"] == ""

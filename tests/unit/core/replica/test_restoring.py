@@ -103,17 +103,17 @@ def test_one_whose_crash_came_between_a_snapshot_and_the_log_that_begins_with_it
 @pytest.mark.parametrize(
     ("log", "text"),
     [
-        (log_of(*ENTRIES[:5]), r"stands at entry 1:7, and the log ends at 1:5"),
-        (log_of(), r"stands at entry 1:7, and the log ends at 0:0"),
-        (log_of(*[increment(2, index) for index in range(1, 11)]), r"stands at entry 1:7, and the log has entry 2:7"),
-        (log_of(base=EntryId(1, 9)), r"stands at entry 1:7, and the log begins after 1:9: what is between them is"),
+        (log_of(*ENTRIES[:5]), r"is at entry 1:7, and the log ends at 1:5"),
+        (log_of(), r"is at entry 1:7, and the log ends at 0:0"),
+        (log_of(*[increment(2, index) for index in range(1, 11)]), r"is at entry 1:7, and the log has entry 2:7"),
+        (log_of(base=EntryId(1, 9)), r"is at entry 1:7, and the log begins after 1:9: the entries in between are"),
     ],
     ids=["a log that was cut", "an empty log", "another log", "a log without its beginning"],
 )
 def test_one_that_is_not_of_this_log_is_refused_and_left_as_it_is(log: RecoveredGroup, text: str) -> None:
     disk = disk_at(*ENTRIES[:7])
 
-    with pytest.raises(StorageError, match=rf"group 1: the machine's own state {text}.*Nothing was changed"):
+    with pytest.raises(StorageError, match=rf"group 1: the state machine's own storage {text}.*Nothing was changed"):
         restore_machine(on_disk(disk), 1, log, None)
 
     assert on_disk(disk).open() == EntryId(1, 7)

@@ -43,7 +43,7 @@ def test_writes_go_on_when_the_client_is_gone_and_its_backup_is_void(paused):
     paused.pass_time(PAUSE_MS)
 
     assert paused.replies[write][0] == wire.OK
-    assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 went on before all leaders had paused")
+    assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 resumed before all leaders had paused")
 
 
 def test_a_leader_that_is_cut_off_confirms_no_backup(paused):
@@ -77,7 +77,7 @@ def test_a_node_keeps_few_backups_and_only_while_it_is_asked(paused, monkeypatch
     for number in range(2, backups.BACKUPS_MAX + 1):
         ask(paused, Pause(number, (SHARD,)))
 
-    assert ask(paused, Pause(9, (SHARD,))) == (wire.DROPPED, "4 other backups are under way")
+    assert ask(paused, Pause(9, (SHARD,))) == (wire.DROPPED, "4 other backups are in progress")
     ask(paused, Release(1))
     paused.pass_time(600)
     ask(paused, Find(2))

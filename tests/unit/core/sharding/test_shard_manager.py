@@ -70,7 +70,7 @@ def test_half_of_the_nodes_silent_is_waited_for():
     cluster.pass_time(4000)
 
     assert not any(row.is_lost for row in cluster.catalog.nodes.values())
-    assert "half of the nodes or more are silent" in cluster.overview.notes[0]
+    assert "half or more of the nodes are unreachable" in cluster.overview.notes[0]
     cluster.start("n6")
     cluster.until(lambda: not cluster.catalog.held_by("n3"))
     cluster.until(lambda: "n4" in cluster.raft("n1", 0).configuration.voters)
@@ -146,7 +146,7 @@ def test_a_factor_needs_as_many_nodes():
     status, (_, text) = ShardedEngines().manage(SetNodeState("n3", "leaving"))
 
     assert status == wire.CHANGE_REFUSED
-    assert "replication_factor = 3 needs as many nodes, and without n3 there would be 2" in text
+    assert "replication_factor = 3 needs 3 nodes, and without n3 there would be 2" in text
 
 
 @pytest.fixture(scope="module")
@@ -161,7 +161,7 @@ def single_copies():
         (wire.MANAGE, 0, encode_management(SetNodeState("n1", "draining")), "the last node that can lead shard 2"),
         (wire.MANAGE, 0, encode_management(MoveReplica(9, "n1", "n2")), "there is no shard 9: this cluster has 2 to 3"),
         (wire.MANAGE, 0, encode_management(MoveReplica(2, "n1", "n1")), "shard 2 is on n1"),
-        (wire.MANAGE, 0, encode_management(SetPolicy(replace_after_ms=0)), "give a second or more"),
+        (wire.MANAGE, 0, encode_management(SetPolicy(replace_after_ms=0)), "give at least one second"),
         (wire.MANAGE, 0, b"\xc1", "not a request about shards"),
         (wire.ADMIN, 0, encode_admin(Remove("n2")), "aegis node decommission n2"),
         (wire.ADMIN, 2, encode_admin(Transfer()), "aegis shard move"),
@@ -201,4 +201,4 @@ def test_a_node_with_longer_election_timeouts_counts_as_silent_only_when_it_is()
         assert all(row.is_answering for row in cluster.overview.nodes), step
 
     cluster.kill(slow)
-    cluster.until(lambda: f"{slow} is silent" in "".join(cluster.overview.notes), every_ms=1000)
+    cluster.until(lambda: f"{slow} is unreachable" in "".join(cluster.overview.notes), every_ms=1000)

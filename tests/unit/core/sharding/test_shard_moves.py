@@ -181,7 +181,7 @@ def test_late_answers_of_the_disk_find_nobody(cluster):
     cluster.put(b"key", b"second")
     cluster.move("n3", "n4")
     cluster.pass_time(3500)
-    assert "isn't freed yet" in ask_to_move(cluster, "n4", "n3")[1][1]
+    assert "hasn't been deleted yet" in ask_to_move(cluster, "n4", "n3")[1][1]
 
     cluster.holds = lambda name, answer: False
     for answer in cluster.held:

@@ -298,8 +298,8 @@ def test_a_bad_or_repeated_order_changes_nothing(monkeypatch):
 
     for request, said in (
         (SplitShard(SHARD, 2, b"x"), "outside the range of shard 2: split shard 3"),
-        (SplitShard(NEW, 2, b"m"), "shard 3 begins at key"),
-        (SplitShard(SHARD, 2, b""), "shard 2 begins at key"),
+        (SplitShard(NEW, 2, b"m"), "shard 3 already starts at key"),
+        (SplitShard(SHARD, 2, b""), "shard 2 already starts at key"),
         (SplitShard(SHARD, 2, b"b" * 1025), "at most its first 1,024"),
         (SplitShard(9, 1), "there is no shard 9"),
         (SplitShard(SHARD, 2, b"b"), "at most 2 shards"),

@@ -171,7 +171,7 @@ async def test_no_transaction_before_all_members_know_it(cluster, db):
     older = describe_commands(SessionMachine(KeyValueMachine()))
     leader.on_introduction("n2", replace(leader.raft.peer_infos["n2"], commands=older))
 
-    with pytest.raises(InvalidCommand, match="n2 runs a program whose key-value has no command Prepare"):
+    with pytest.raises(InvalidCommand, match="n2 runs a version whose key-value has no command Prepare"):
         await add(db, cluster.a, cluster.c)
 
     assert await db.increment(cluster.a) == 1
@@ -325,7 +325,7 @@ async def test_an_operator_resolves_as_the_anchor_says(cluster, db):
 
         assert await db.resolve_transaction(found.id) is is_committed
         assert await db.resolve_transaction(found.id) is None
-    with pytest.raises(InvalidArgument, match="not the id of a transaction"):
+    with pytest.raises(InvalidArgument, match="not a transaction id"):
         await db.resolve_transaction("4-abc-1")
 
 

@@ -73,26 +73,26 @@ def test_head_has_the_headers_of_get_and_no_body() -> None:
 @pytest.mark.parametrize(
     ("sent", "status", "said"),
     [
-        (get("/nothing"), 404, "there are /livez"),
+        (get("/nothing"), 404, "the pages are /livez"),
         (get("/livez", method="DELETE"), 405, "use GET or HEAD"),
         (get("/livez", "Content-Length: 5", method="POST") + b"12345", 405, "use GET or HEAD"),
         (b"CONNECT localhost:22 HTTP/1.1\r\nHost: localhost\r\n\r\n", 405, "use GET or HEAD"),
-        (get("/livez", "Content-Length: 999999999999"), 413, "takes a body"),
-        (get("/livez", "Transfer-Encoding: chunked") + b"FFFFFFFFFFFF\r\n", 413, "takes a body"),
-        (get("/livez", "Content-Length: 1", "Content-Length: 2"), 400, "no HTTP/1.1 request"),
-        (get("/livez", "Transfer-Encoding: gzip"), 501, "no HTTP/1.1 request"),
+        (get("/livez", "Content-Length: 999999999999"), 413, "must not have a body"),
+        (get("/livez", "Transfer-Encoding: chunked") + b"FFFFFFFFFFFF\r\n", 413, "must not have a body"),
+        (get("/livez", "Content-Length: 1", "Content-Length: 2"), 400, "not an HTTP/1.1 request"),
+        (get("/livez", "Transfer-Encoding: gzip"), 501, "not an HTTP/1.1 request"),
         (b"GET /livez HTTP/1.1\r\n\r\n", 400, "Host"),
-        (b"GET /livez HTTP/9\r\n\r\n", 400, "no HTTP/1.1 request"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n", 400, "no HTTP/1.1 request"),
-        (b"GET /a\x00b HTTP/1.1\r\nHost: x\r\n\r\n", 400, "no HTTP/1.1 request"),
+        (b"GET /livez HTTP/9\r\n\r\n", 400, "not an HTTP/1.1 request"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n", 400, "not an HTTP/1.1 request"),
+        (b"GET /a\x00b HTTP/1.1\r\nHost: x\r\n\r\n", 400, "not an HTTP/1.1 request"),
         (get("/livez", "X: " + "y" * 20_000), 431, "8192 bytes"),
         (b"G" * 20_000, 431, "8192 bytes"),
         (b"GET /" + b"x" * 20_000 + b" HTTP/1.1\r\n", 431, "8192 bytes"),
         (get("/livez", *[f"X{number}: y" for number in range(2_000)]), 431, "8192 bytes"),
-        (get("/broken"), 500, "log says why"),
-        (b"GET /livez HTTP/1.1\r\nHost: evil.example\r\n\r\n", 421, "this machine only"),
-        (b"GET /livez HTTP/1.1\r\nHost: evil.example:7482\r\n\r\n", 421, "this machine only"),
-        (b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1.evil.example\r\n\r\n", 421, "this machine only"),
+        (get("/broken"), 500, "see the node's log"),
+        (b"GET /livez HTTP/1.1\r\nHost: evil.example\r\n\r\n", 421, "only the local machine"),
+        (b"GET /livez HTTP/1.1\r\nHost: evil.example:7482\r\n\r\n", 421, "only the local machine"),
+        (b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1.evil.example\r\n\r\n", 421, "only the local machine"),
     ],
 )
 def test_what_cannot_be_served_is_told_so_in_one_sentence(sent: bytes, status: int, said: str) -> None:
@@ -271,7 +271,7 @@ def test_connections_above_the_limit_are_told_so_and_those_above_that_are_closed
             await held[0].settle()
 
             assert (status, headers["retry-after"], headers["connection"]) == (503, "5", "close")
-            assert "n1 has 3 connections here" in body["error"]
+            assert "n1 has reached its limit of 3 connections" in body["error"]
             assert more.is_closed
             assert not more.answers()
             assert held[0].answer()[0] == 200
@@ -328,7 +328,7 @@ def test_one_address_leaves_connections_for_others() -> None:
             await callers[-1].settle()
 
             assert len(opened.connections) < opened.limits.connections
-            assert "32 connections from you" in callers[32].answer()[2]["error"]
+            assert "32 connections from your address" in callers[32].answer()[2]["error"]
 
     run(test)
 
@@ -343,7 +343,7 @@ def test_a_token_in_a_malformed_header_is_not_logged(caplog: pytest.LogCaptureFi
             await caller.settle()
 
     run(test)
-    assert "no HTTP/1.1" in caplog.text
+    assert "not an HTTP/1.1" in caplog.text
     assert "secret" not in caplog.text
 
 

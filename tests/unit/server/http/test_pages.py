@@ -74,7 +74,7 @@ async def test_before_its_start_a_node_is_alive_and_not_ready() -> None:
     node = make_node()
 
     assert ask(node, "/livez") == (200, {"node": "n1", "alive": True, "reasons": {}})
-    assert ask(node, "/v1/status") == (503, {"error": "n1 has not started yet: ask again in a moment"})
+    assert ask(node, "/v1/status") == (503, {"error": "n1 has not started yet: try again shortly"})
     assert ask(node, "/readyz") == (
         503,
         {"node": "n1", "ready": False, "reasons": {"running": "has not started yet"}},
@@ -91,7 +91,7 @@ async def test_a_node_that_leads_is_ready_until_it_drains_and_says_why(node: Nod
     after = ask(node, "/readyz")
 
     assert before == (200, {"node": "n1", "ready": True, "reasons": {}})
-    assert (during[0], during[1]["reasons"]) == (503, {"draining": "is draining: it stops soon"})
+    assert (during[0], during[1]["reasons"]) == (503, {"draining": "is draining and will stop soon"})
     assert (after[0], after[1]["reasons"]) == (503, {"running": "has stopped"})
 
 
@@ -103,7 +103,7 @@ async def test_a_node_that_stopped_by_itself_is_not_alive_and_says_why(node: Nod
         {
             "node": "n1",
             "alive": False,
-            "reasons": {"failed": "stopped by itself: n1.log: the disk refused a write"},
+            "reasons": {"failed": "stopped after a failure: n1.log: the disk refused a write"},
         },
     )
     assert ask(node, "/readyz")[0] == 503
@@ -121,7 +121,7 @@ async def test_each_check_has_a_line_for_those_who_ask_for_all(node: Node) -> No
     checks = ("running", "loading", "draining", "member", "leader", "room", "applied", "failed", "turn", "disk")
     assert ready == (200, [*(f"[+]{name} ok" for name in checks), "readyz check passed"])
     assert (status, lines[2], lines[-1]) == (
-        *(503, "[-]draining failed: is draining: it stops soon", "readyz check failed"),
+        *(503, "[-]draining failed: is draining and will stop soon", "readyz check failed"),
     )
 
 
@@ -193,7 +193,7 @@ def test_a_follower_is_ready_once_it_has_applied_what_its_leader_had_committed()
     replica.raft.leader = None
 
     assert [each.partition(" of ")[0] for each in seen] == [
-        *["does not know yet up to where group 1 is committed"] * 2,
+        *["does not know the commit index"] * 2,
         *["has applied 10", "has applied 14"],
         *["ready"] * 2,
     ]

@@ -42,12 +42,14 @@ def test_members_are_told_when_they_changed_and_not_when_an_address_did(caplog: 
         news.tell(effects(configurations=(ConfigurationChanged(1, index, configuration),)))
 
     assert [record.getMessage() for record in caplog.records] == [
-        "group=1 node=n1 index=0 voters=n1 outgoing= learners= lease_ms=0: these are the members",
-        "group=1 node=n1 index=2 voters=n1 outgoing= learners=n2 lease_ms=0: these are the members",
+        "group=1 node=n1 index=0 voters=n1 outgoing= learners= lease_ms=0: current membership",
+        "group=1 node=n1 index=2 voters=n1 outgoing= learners=n2 lease_ms=0: current membership",
     ]
 
 
-@pytest.mark.parametrize(("joins", "said"), [(True, "waits until a cluster adds it"), (False, "it begins a cluster")])
+@pytest.mark.parametrize(
+    ("joins", "said"), [(True, "waiting to be added to a cluster"), (False, "it will bootstrap a cluster")]
+)
 def test_a_node_without_members_says_what_it_waits_for(
     joins: bool, said: str, caplog: pytest.LogCaptureFixture
 ) -> None:

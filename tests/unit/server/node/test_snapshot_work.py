@@ -146,7 +146,7 @@ async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
 
     assert isinstance(answer, ChunkStored)
     monkeypatch.setattr(storage.snapshots._files, "pread" if number == errno.EIO else "open", refused)
-    with pytest.raises(DiskFailed, match=r"can't be read back: .*refused.*start the node again"):
+    with pytest.raises(DiskFailed, match=r"can't be read back: .*refused.*restart the node"):
         list(answer.pieces)
 
 

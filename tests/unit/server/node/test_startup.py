@@ -34,12 +34,15 @@ def test_a_list_of_the_cluster_is_taken_without_a_word(node: str, peers: str) ->
     ("node", "peers", "told"),
     [
         pytest.param("a", "bcz", "Not members: z. Add them with `aegis node add`", id="one-still-to-join-or-removed"),
-        pytest.param("a", "b", "Not on the list: c. Name them too", id="one-that-came-later"),
+        pytest.param("a", "b", "Missing from the peers: c. List them too", id="one-that-came-later"),
         pytest.param("z", "abc", "Not members: z. Add them", id="this-node-was-removed"),
     ],
 )
 def test_a_list_that_differs_is_told_with_both_lists_and_what_to_do(node: str, peers: str, told: str) -> None:
     said = difference(node, peers)
 
-    assert f"given as {', '.join(sorted({node, *peers}))}, its directory knows a, b, c, x, y as members" in said
+    assert (
+        f"configured as {', '.join(sorted({node, *peers}))}, but its data directory lists a, b, c, x, y as members"
+        in said
+    )
     assert told in said

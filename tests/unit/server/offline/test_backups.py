@@ -161,7 +161,7 @@ def test_an_existing_file_is_kept_unless_told_otherwise(tmp_path):
     async def main():
         async with LocalCluster(1) as cluster:
             database = cluster.client()
-            with pytest.raises(StorageError, match="exists already"):
+            with pytest.raises(StorageError, match="already exists"):
                 await database.backup(file)
             kept = file.read_text()
             await database.backup(file, overwrite=True)
@@ -265,7 +265,7 @@ def test_a_directory_in_use_is_not_looked_into(made, tmp_path):
 
     async def main():
         async with open_database(tmp_path / "m1", node_id="m1", cluster="new"):
-            with pytest.raises(DirectoryInUse, match="stop that one first"):
+            with pytest.raises(DirectoryInUse, match="stop that node first"):
                 read_survivor(tmp_path / "m1")
 
     asyncio.run(main())

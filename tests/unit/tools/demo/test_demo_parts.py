@@ -201,7 +201,7 @@ def test_a_demo_remembers_its_ports_and_refuses_other_directories(tmp_path):
     assert len(set(first.endpoints.split(","))) == 3
     with pytest.raises(ConfigError, match="holds a demo of 3 nodes"):
         demo_cluster(tmp_path / "demo", nodes=5)
-    with pytest.raises(ConfigError, match="not a demo's"):
+    with pytest.raises(ConfigError, match="not created by a demo"):
         demo_cluster(tmp_path / "other", nodes=3)
     with pytest.raises(InvalidArgument, match="--nodes 2"):
         demo_cluster(tmp_path / "new", nodes=2)
@@ -238,14 +238,14 @@ def test_the_runtime_directory_is_the_users_alone(runtime):
 async def test_a_running_demo_answers_and_a_second_one_is_refused(runtime):
     async def handler(request):
         if request.get("node") == "n9":
-            raise ConfigError("no node 'n9' here")
+            raise ConfigError("no node 'n9': the nodes are")
         return {"said": f"{request['do']} {request['node']}"}
 
     control, second = Control(runtime, handler), Control(runtime, handler)
     await control.open({"nodes": {"n1": "127.0.0.1:7480", "n2": "127.0.0.1:7490"}})
     try:
         answer = await asyncio.to_thread(ask_running, {"do": "kill", "node": "n1"})
-        with pytest.raises(AegisError, match="no node 'n9' here"):
+        with pytest.raises(AegisError, match="no node 'n9': the nodes are"):
             await asyncio.to_thread(ask_running, {"do": "kill", "node": "n9"})
         with pytest.raises(ConfigError, match=f"process {os.getpid()}"):
             await second.open({})
