@@ -28,7 +28,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     },
     "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1, shards_default=3),
     "replication-factor": Scenario(
-        "the replication factor rises and falls", ReplicationFactorRun, shards_min=1, shards_default=3
+        "the replication factor and the settings change", ReplicationFactorRun, shards_min=1, shards_default=3
     ),
     "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2, shards_default=3),
     "disk-store": Scenario(
