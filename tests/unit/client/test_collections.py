@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType, TypedDict
 
 import aegis_replication as aegis
 from aegis_replication import sync
@@ -111,6 +112,7 @@ async def test_plain_and_nested_types_come_back_equal(db: aegis.Client) -> None:
         (dict[str, Order], {"a": Order("cup")}),
         (list[Line], [line]),
         (Line | None, line),
+        (TypeAliasType("Lines", list[Line]), [line]),
         (Basket, Basket([line])),
     ]
     for kind, value in samples:
@@ -302,6 +304,7 @@ async def test_wrong_arguments_are_explained(db: aegis.Client) -> None:
         (lambda: db.collection("o/", Order("cup")), "is not a type"),
         (lambda: db.collection("o/", "Order"), "is not a type"),
         (lambda: db.collection("o/", Order | Payment), "can't be stored as JSON"),
+        (lambda: db.collection("o/", Line | Opaque), "can't be stored as JSON"),
         (lambda: db.collection("o/", Order, codec="json"), "encode.*decode"),
         (lambda: orders.key(17), r"str\(key\)"),
         (lambda: orders.key("\ud800"), "UTF-8"),

@@ -4,7 +4,7 @@ import re
 from functools import lru_cache
 from importlib import import_module
 from inspect import signature
-from typing import Any, Final, Protocol, TypeVar, get_args, is_typeddict
+from typing import Any, Final, Protocol, TypeVar, get_args
 
 import msgspec
 
@@ -43,8 +43,11 @@ def json_codec(kind: Any) -> Codec[Any]:
         raise InvalidArgument(f"{kind!r:.60} is not a type: give one such as a dataclass, int or list[str]")
     try:
         return _cached_codec(kind)
-    except (TypeError, NameError) as error:
-        raise InvalidArgument(f"{name_of(kind)} can't be stored as JSON: {error}; change it, or give codec=") from None
+    except (TypeError, NameError, RuntimeError) as error:
+        reason = str(error).partition("\n")[0]
+        raise InvalidArgument(
+            f"{name_of(kind)} can't be stored as JSON ({reason}): change it, or give codec="
+        ) from None
 
 
 def name_of(kind: Any) -> str:
@@ -112,16 +115,18 @@ class _PydanticJson:
             raise FieldError(path.removeprefix("."), first["msg"]) from None
 
 
-def _needs_pydantic(kind: Any) -> bool:
+def _needs_pydantic(kind: Any, outer: tuple[Any, ...] = ()) -> bool:
     """Return whether `kind` is or contains a model of pydantic 2, or one of pydantic's types or constraints."""
     is_own = hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__get_pydantic_core_schema__")
     is_constraint = type(kind).__module__.startswith(("pydantic.", "annotated_types"))
-    return is_own or is_constraint or any(map(_needs_pydantic, get_args(kind)))
+    parts = (kind.__value__,) if hasattr(kind, "__value__") else get_args(kind)  # a type alias may be recursive
+    return is_own or is_constraint or any(_needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
 
 
 def _check_class(kind: Any, value: object) -> None:
     """Raise FieldError if `kind` is a class and `value` belongs to another, even one with similar JSON."""
-    if not isinstance(kind, type) or kind is Any or is_typeddict(kind):
+    is_typed_dict = hasattr(kind, "__total__")  # typing.is_typeddict misses those of typing_extensions
+    if not isinstance(kind, type) or kind is Any or is_typed_dict:
         return
     if not isinstance(value, int | float if kind is float else kind):
         raise FieldError("", f"its type is {type(value).__name__}")
