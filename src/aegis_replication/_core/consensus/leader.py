@@ -4,7 +4,7 @@
 log, `contact`, which knows that this node still leads, `membership` and `leadership_transfer`.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection
 from typing import ClassVar
 
 import msgspec
@@ -305,7 +305,7 @@ class Leader(Role):
         is_heartbeat_due, self._is_heartbeat_due = self._is_heartbeat_due, False
         if is_heartbeat_due:
             contact.responders = None
-        asked: Container[NodeId] = ()
+        asked: Collection[NodeId] = ()
         if (is_heartbeat_due or contact.reads.waiting) and contact.begin_round_if_needed():
             asked = contact.responders or contact.rounds
         commit = self.state.log.committed if self.leadership_transfer is None else self._told_commit
