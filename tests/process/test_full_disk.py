@@ -41,7 +41,7 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
 
         for name in cluster.nodes:
             fill(cluster, name)
-        with pytest.raises(DiskFull, match=r"takes no writes: .* is full .*: free .*reads go on"):
+        with pytest.raises(DiskFull, match=r"doesn't accept writes: .* is full .*: free .*reads are still served"):
             await write_until_answered(database)
         read = await database.get("before")
         shown = cluster.status(timeout=HUNG_SECONDS)

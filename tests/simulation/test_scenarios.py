@@ -51,7 +51,7 @@ def test_recording_without_a_scenario_name_is_replayed(tmp_path: Path) -> None:
         ({"scenario": "nonsense"}, "choose one of replication"),
         ({"scenario": "shards", "crdt": True}, "can't be combined"),
         ({"crdt": True, "shards": 3}, "have no shards"),
-        ({"scenario": "altered-state", "machine": "shop:Inventory"}, "leave the machine out"),
+        ({"scenario": "altered-state", "machine": "shop:Inventory"}, "omit machine"),
     ],
 )
 def test_conflicting_arguments_are_refused(arguments: dict[str, Any], message: str) -> None:

@@ -171,7 +171,8 @@ class TcpDialer:
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
-    `connect`, `open` and `LocalCluster.client` make one. Any number of tasks of one event loop may use it at a time.
+    Create one with `connect`, `open` or `LocalCluster.client`. Any number of tasks of one event loop may use it at a
+    time.
 
         version = await db.put("greeting", "hello")
         found = await db.get("greeting")  # KeyValue(key=b'greeting', value=b'hello', version=1)
@@ -180,7 +181,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     set it, counted across all keys. Version 0 means that the key is absent.
 
     In a sharded cluster each shard has its own version counter. A read across shards is up to date in each shard, but
-    is not of one moment; `snapshot` is. Batches and transactions are atomic across shards.
+    is not a point-in-time view; use `snapshot` for that. Batches and transactions are atomic across shards.
 
     Every call takes `timeout=` in seconds, which defaults to the client's timeout. Within that time the client finds
     the leader, follows leader changes, and retries rejected or lost requests. The cluster deduplicates these retries,
@@ -380,7 +381,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         )
         if ttl is not None or lease is not None:
             if command.value is None:
-                raise InvalidArgument("new=None removes the key: leave out ttl= and lease=")
+                raise InvalidArgument("new=None removes the key: omit ttl= and lease=")
             guards = Guards()
             expiry = guards.expiry(command.key, ttl, lease)
             command = CompareAndStore(command.key, command.value, command.expect, command.expect_version, *expiry)
@@ -477,7 +478,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Return how many keys there are in a range, given as in `list`. The other options are those of `get`."""
+        """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
         where = reading_of(consistency, replica, max_staleness)
         total: int = await self._read(Count(*key_range(prefix, start, end)), where, timeout)
         return total
@@ -501,7 +502,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
         if prefix is None and start is None and end is None:
-            raise InvalidArgument("no range was named: give prefix= or start= and end= (start='' for everything)")
+            raise InvalidArgument("no range was given: use prefix=, or start= and end= (start='' for all keys)")
         total: int = await self._write(
             DeleteRange(*key_range(prefix, start, end), limit=whole("limit", limit)), consistency, timeout
         )
@@ -515,7 +516,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         end: Text | None = None,
         timeout: float | None = None,
     ) -> Snapshot:
-        """Return a read-only view of one moment across all shards. The moment is that of entering its block.
+        """Return a read-only, point-in-time view across all shards, taken when its block is entered.
 
             async with db.snapshot(prefix="account/") as view:
                 total = sum([int(item.value) async for item in view.scan()])
@@ -628,9 +629,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> RecoveryReport:
         """Finish the transactions that any client left prepared in `resources`, and report what was done.
 
-        Call this at startup and periodically if you use `Transaction.enlist`. It is safe beside running transactions:
-        one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of resources
-        are reported, not raised. `timeout` applies to each step.
+        Call this at startup and periodically if you use `Transaction.enlist`. It is safe to call while transactions are
+        running: one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of
+        resources are reported, not raised. `timeout` applies to each step.
         """
         return await Recovery(self._log_keys(timeout), resources, grace).run()
 
@@ -735,7 +736,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 
-        Any node answers, from its copy of the catalog, which may be a moment behind. No leader is needed.
+        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
         """
         await self._routes.fetch("shard map", self.timeout if timeout is None else seconds_of(timeout))
         return self._routes.map

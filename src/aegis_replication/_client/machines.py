@@ -49,9 +49,9 @@ def class_of(method: Any) -> type:
 
 
 class MachineProxy(Generic[M]):
-    """The commands and queries of a replicated class as methods to await. `Client.machine` makes one.
+    """A proxy with a method for each command and query of a replicated class. See `Client.machine`.
 
-    Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
+    Each method takes the arguments of the original and `timeout=`. Queries also take the options of `Client.get`.
     Unless the class has its own `call`, `call(Class.method, *args)` runs a method that is given as a value.
     """
 

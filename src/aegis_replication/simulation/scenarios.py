@@ -84,13 +84,13 @@ def select(
     if shards is None:
         shards = row.shards_default
     elif row.shards_min is None:
-        raise InvalidArgument(f"runs of scenario {name!r} have no shards: leave the shards out")
+        raise InvalidArgument(f"runs of scenario {name!r} have no shards: omit shards")
     elif not 1 <= shards <= SHARDS_MAX:
-        raise InvalidArgument(f"shards = {shards}: give 1 to {SHARDS_MAX}, or leave it out")
+        raise InvalidArgument(f"shards = {shards}: give 1 to {SHARDS_MAX}, or omit it")
     elif shards < row.shards_min:
         raise InvalidArgument(f"shards = {shards}: scenario {name!r} needs {row.shards_min} or more")
     if machine is not None and not row.accepts_machine:
-        raise InvalidArgument(f"scenario {name!r} can't run a machine of your own: leave the machine out")
+        raise InvalidArgument(f"scenario {name!r} can't run a machine of your own: omit machine")
     return Options(name, mutant, machine, shards)
 
 

@@ -1,8 +1,8 @@
-"""The contract between a replica and the machine that it replicates.
+"""The contract between a replica and the state machine that it replicates.
 
-A replica knows a `Machine`, or a `DurableMachine` that keeps its state in its own storage. Programs write one of the
-simpler kinds, a `CommandMachine` or a `DurableCommandMachine`. `SessionMachine` and `DurableSessionMachine` make the
-former out of the latter: they decode entries and deduplicate retried commands.
+A replica drives a `Machine`, or a `DurableMachine` that keeps its state in its own storage. Applications implement one
+of the simpler protocols, `CommandMachine` or `DurableCommandMachine`. `SessionMachine` and `DurableSessionMachine`
+adapt these to the first two: they decode entries and deduplicate retried commands.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -43,7 +43,7 @@ STAMP_LOGICAL_BITS: Final = 16
 
 
 class Failure(NamedTuple):
-    """A command's or query's result that is an error."""
+    """An error result of a command or query."""
 
     status: int  # one of those above
     detail: Any  # what the client is told: anything that msgpack can hold
@@ -57,9 +57,9 @@ STEP_KEYS: Final = 1000
 
 
 class Machine(Protocol):
-    """What a replica replicates: a deterministic machine behind one group's log.
+    """A deterministic state machine that is driven by the log of one group.
 
-    It uses no clock, no randomness and no I/O, since all that it does must follow from the entries alone.
+    It must not use a clock, randomness or I/O, because its behavior must depend only on the entries.
     """
 
     def check(self, command: bytes) -> Any:
@@ -92,27 +92,27 @@ class Machine(Protocol):
 
 @runtime_checkable
 class DurableMachine(Machine, Protocol):
-    """A Machine that keeps its state in its own storage, with the last entry whose effect it holds.
+    """A Machine that keeps its state in its own storage, together with the position of the last applied entry.
 
-    After a restart it is given only the entries after that one. It may forget what it did since its last `sync`, and
-    is given those entries again. So it must forget all after some entry, effects and position together.
+    After a restart it receives only the entries after that position. It may lose the entries applied since its last
+    `sync`, and then receives them again. It must lose their effects and their positions together.
     """
 
     def open(self) -> EntryId:
         """Load the state from the disk, once, before any other call. Return the last entry in it; NOTHING if new."""
 
     def sync(self, position: EntryId) -> None:
-        """Make durable all that was applied. No further command came up to `position`."""
+        """Make all applied entries durable. There are no further commands up to `position`."""
 
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
-        """Replace the state like `restore`, and the position too: durably, and either all at once or not at all."""
+        """Replace the state like `restore`, and set the position, durably and atomically."""
 
     def close(self) -> None:
-        """Release the disk. No other call comes after this one."""
+        """Release the storage. No other method is called afterwards."""
 
 
 class CommandMachine(Protocol):
-    """A machine that knows commands as types, and neither entries nor clients nor retries. SessionMachine wraps it."""
+    """A state machine that handles typed commands. SessionMachine wraps it to handle entries, sessions and retries."""
 
     kind: str
     """Names the machine in its snapshots, so that the state of another kind is refused."""
@@ -127,7 +127,7 @@ class CommandMachine(Protocol):
     """
 
     def begin(self, entry: Entry) -> None:
-        """Record the entry whose commands come next. Its stamp is their clock."""
+        """Record the entry whose commands follow. Its timestamp is their clock."""
 
     def check(self, command: Any) -> None:
         """Raise InvalidCommand or LimitExceeded for a command that is out of bounds. Doesn't depend on the state."""
@@ -139,7 +139,7 @@ class CommandMachine(Protocol):
         """Return a consistent snapshot of the state, as pieces that are built on demand."""
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state with the one that `freeze` wrote. If it raises, the state is as it was."""
+        """Replace the state with the one that `freeze` wrote. If the method raises, the state must be unchanged."""
 
 
 SessionRows = Mapping[bytes, bytes | None]
@@ -147,7 +147,7 @@ SessionRows = Mapping[bytes, bytes | None]
 
 
 class DurableCommandMachine(Protocol):
-    """A CommandMachine that keeps its state in its own storage (SQLite, LMDB, files). Programs write this kind.
+    """A CommandMachine that keeps its state in its own storage (SQLite, LMDB, files).
 
     For each entry, handlers change the state within one transaction, from `begin` to `commit`. Clients' sessions are
     part of the state: without them, a command that a client sends again after a restart would be applied twice.
@@ -172,34 +172,34 @@ class DurableCommandMachine(Protocol):
         """
 
     def open(self) -> tuple[int, int]:
-        """Make the state ready. Return the term and index that were committed or synced last; (0, 0) for a new state.
+        """Open the state, and return the term and index of the last commit or sync; (0, 0) for a new state.
 
         Raises StorageError if the state can't be used.
         """
 
     def sessions(self) -> Iterable[tuple[bytes, bytes]]:
-        """Return all rows that `commit` and `restore_at` were given and that weren't deleted."""
+        """Return all session rows that were passed to `commit` or `restore_at` and have not been deleted."""
 
     def begin(self, entry: Entry) -> None:
-        """Begin the transaction of an entry. Its stamp is the clock of its commands."""
+        """Begin the transaction of an entry. The entry's timestamp is the clock of its commands."""
 
     def commit(self, term: int, index: int, rows: SessionRows) -> None:
-        """End the transaction: store what the handlers did since `begin`, these rows, and this position, as one.
+        """Atomically commit the handlers' changes since `begin`, the given session rows, and the position.
 
-        A later crash may undo it, but only as a whole, and only together with all that was committed after it.
+        A later crash may undo the transaction, but only as a whole, and only together with all later transactions.
         """
 
     def sync(self, term: int, index: int) -> None:
-        """Make durable all that was committed, and this position, which has no further effects."""
+        """Make all committed transactions durable, and advance to this position, which has no further effects."""
 
     def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: SessionRows) -> None:
-        """Replace the state with the one that `freeze` wrote, with only these rows and this position: durably, as one.
+        """Durably and atomically replace the state with the output of `freeze`, these session rows and this position.
 
-        If it raises, or the process ends meanwhile, the state is as it was.
+        If the method raises or the process crashes, the state must be unchanged.
         """
 
     def close(self) -> None:
-        """Release the disk."""
+        """Release the storage."""
 
 
 # --- what a machine may do beyond its contract ----------------------------------------------------------------------
@@ -222,9 +222,9 @@ def comparable_pieces(machine: Machine | CommandMachine) -> Iterator[bytes]:
 
 
 def apply_in_steps(machine: Machine, entry: Entry) -> Steps:
-    """Apply an entry in steps, so that heartbeats and votes go on during a long command; returns the results.
+    """Apply an entry in steps and return its results, so that a long command doesn't delay heartbeats and votes.
 
-    Until the last step the machine shows a part of the entry, and nobody may read it. If the machine has no method
+    Until the last step the entry is only partly applied, so the state must not be read. If the machine has no method
     `apply_in_steps`, there is a single step.
     """
     steps: Callable[[Entry], Steps] | None = getattr(machine, "apply_in_steps", None)
@@ -234,10 +234,10 @@ def apply_in_steps(machine: Machine, entry: Entry) -> Steps:
 
 
 def restore_in_steps(machine: Machine | CommandMachine, pieces: Iterable[bytes]) -> Iterator[None]:
-    """Restore a state in steps of one piece, so that the node does other work between them.
+    """Restore a state one piece at a time, so that the node can do other work between the steps.
 
-    The machine shows its former state until the last step. If it has no method `restore_in_steps`, as its state is
-    small, it is restored in a single step.
+    The machine keeps its previous state until the last step. If the machine has no method `restore_in_steps`, there is
+    a single step.
     """
     steps: Callable[[Iterable[bytes]], Iterator[None]] | None = getattr(machine, "restore_in_steps", None)
     if steps is None:

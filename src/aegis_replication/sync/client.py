@@ -165,7 +165,8 @@ class InstancesClient:
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     """A client of one cluster: its keys and values, its members, and its backups.
 
-    `connect`, `open` and `LocalCluster.client` make one. Any number of threads may use it at a time.
+    Create one with `connect`, `open` or `LocalCluster.client`. Any number of threads may use it at a
+    time.
 
         version = db.put("greeting", "hello")
         found = db.get("greeting")  # KeyValue(key=b'greeting', value=b'hello', version=1)
@@ -174,7 +175,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     set it, counted across all keys. Version 0 means that the key is absent.
 
     In a sharded cluster each shard has its own version counter. A read across shards is up to date in each shard, but
-    is not of one moment; `snapshot` is. Batches and transactions are atomic across shards.
+    is not a point-in-time view; use `snapshot` for that. Batches and transactions are atomic across shards.
 
     Every call takes `timeout=` in seconds, which defaults to the client's timeout. Within that time the client finds
     the leader, follows leader changes, and retries rejected or lost requests. The cluster deduplicates these retries,
@@ -410,7 +411,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Return how many keys there are in a range, given as in `list`. The other options are those of `get`."""
+        """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
         return self._thread.call(
             self._inner.count(
                 prefix=prefix,
@@ -455,7 +456,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         end: Text | None = None,
         timeout: float | None = None,
     ) -> Snapshot:
-        """Return a read-only view of one moment across all shards. The moment is that of entering its block.
+        """Return a read-only, point-in-time view across all shards, taken when its block is entered.
 
             with db.snapshot(prefix="account/") as view:
                 total = sum([int(item.value) for item in view.scan()])
@@ -556,9 +557,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> RecoveryReport:
         """Finish the transactions that any client left prepared in `resources`, and report what was done.
 
-        Call this at startup and periodically if you use `Transaction.enlist`. It is safe beside running transactions:
-        one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of resources
-        are reported, not raised. `timeout` applies to each step.
+        Call this at startup and periodically if you use `Transaction.enlist`. It is safe to call while transactions are
+        running: one that stays undecided for `grace` seconds is aborted, and its commit raises Conflict. The errors of
+        resources are reported, not raised. `timeout` applies to each step.
         """
         return self._thread.call(self._inner.recover_resources(resources, grace=grace, timeout=timeout))
 
@@ -625,7 +626,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 
-        Any node answers, from its copy of the catalog, which may be a moment behind. No leader is needed.
+        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
         """
         return self._thread.call(self._inner.shard_map(timeout=timeout))
 

@@ -215,8 +215,8 @@ class Transaction:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
 
         With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
-        must hold; if neither is, it raises InvalidArgument. Returns whether the key is going to be set; the transaction
-        goes on in either case.
+        must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
+        continues in either case.
         """
         return self._thread.call(
             self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
@@ -247,7 +247,7 @@ class Transaction:
         self._thread.call(self._inner.commit())
 
     def rollback(self) -> None:
-        """End the transaction without writing anything. Does nothing if it has ended already."""
+        """End the transaction without writing anything. Does nothing if it has already ended."""
         self._thread.call(self._inner.rollback())
 
     def next_attempt(self, error: Exception) -> "Transaction":

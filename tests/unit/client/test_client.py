@@ -165,7 +165,7 @@ async def test_count_and_delete_range_take_the_same_ranges(aegis_cluster: LocalC
     assert await db.delete_range(prefix="a", limit=1) == 1
     assert await db.delete_range(start="a2", end="a3") == 1
     assert [item.key async for item in db.scan()] == [b"a3", b"b"]
-    with pytest.raises(InvalidArgument, match="no range was named"):
+    with pytest.raises(InvalidArgument, match="no range was given"):
         await db.delete_range()
     assert await db.delete_range(start="") == 2
 

@@ -268,7 +268,7 @@ class Transaction:
         Raises InvalidArgument if no range is given; `start=""` removes everything.
         """
         if prefix is None and start is None and end is None:
-            raise InvalidArgument("no range was named: give prefix= or start= and end= (start='' for everything)")
+            raise InvalidArgument("no range was given: use prefix=, or start= and end= (start='' for all keys)")
         span = key_range(prefix, start, end)
         if total := await self.count(prefix=prefix, start=start, end=end):
             self._require_capacity(1)
@@ -314,8 +314,8 @@ class Transaction:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
 
         With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
-        must hold; if neither is, it raises InvalidArgument. Returns whether the key is going to be set; the transaction
-        goes on in either case.
+        must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
+        continues in either case.
         """
         if expect is None and expect_version is None:
             raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
@@ -341,7 +341,9 @@ class Transaction:
         found = await self.get(name)
         total = incremented(b"0" if found is None else found.value, by)
         if total is None:
-            raise NotAnInteger(f"{name!r} holds {found and found.value[:40]!r}: no 64-bit integer comes of adding {by}")
+            raise NotAnInteger(
+                f"{name!r} holds {found and found.value[:40]!r}: adding {by} doesn't give a 64-bit integer"
+            )
         self._write(name, b"%d" % total)
         return total
 
@@ -435,7 +437,7 @@ class Transaction:
             raise _conflict_at(failed)
 
     async def rollback(self) -> None:
-        """End the transaction without writing anything. Does nothing if it has ended already."""
+        """End the transaction without writing anything. Does nothing if it has already ended."""
         if self._state is TransactionState.PREPARING:
             self._state = TransactionState.ABORTED
             self._release()

@@ -257,7 +257,7 @@ class Replica:
             return
         restoring = self.snapshot_flow.restoring
         if restoring is not None and restoring.is_start:
-            what = f"node {self.node} is starting ({self.loading}): ask again, or another node"
+            what = f"node {self.node} is starting ({self.loading}): try again, or use another node"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
         try:
@@ -389,7 +389,10 @@ class Replica:
 
     def _disk_full_reply(self, caller: Caller) -> Reply:
         """Reply that this node's disk is full."""
-        what = f"node {self.node} takes no writes: {self.full}, then they go on by themselves; reads go on"
+        what = (
+            f"node {self.node} doesn't accept writes: {self.full}; writes then resume automatically, and reads are "
+            "still served"
+        )
         return reply_with(caller, wire.DISK_FULL, what)
 
     def on_persisted(self, number: int) -> None:
@@ -558,7 +561,7 @@ class Replica:
         if output.reads or output.leased_reads or output.lost_reads:
             reads.on_output(output, effects)
         if self.full and reads.ready and not self.raft.is_leader:
-            what = f"node {self.node} lacks the newest entries: {self.full}. Ask another node"
+            what = f"node {self.node} lacks the newest entries: {self.full}. Use another node"
             callers = reads.drop_beyond(self.raft.log.last_index)
             effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
         if reads.unfinished:

@@ -581,7 +581,7 @@ def test_a_follower_without_room_says_which_reads_it_can_not_answer(cluster: Eng
     assert cluster.replica(full).applied == before
     status, text = cluster.answer(newest)
     assert status == wire.OVERLOADED
-    assert text.endswith("lacks the newest entries: its disk is full: make room. Ask another node")
+    assert text.endswith("lacks the newest entries: its disk is full: make room. Use another node")
     assert cluster.answer(old) == (wire.OK, None)
     assert "serves only stale reads" in Readiness().check_replica(cluster.replica(full))["room"]
     assert Readiness().check_replica(cluster.replica(leader))["room"] == ""
