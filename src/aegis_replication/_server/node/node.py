@@ -184,6 +184,7 @@ class Node:
         if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
+        self.sample_activity()  # the baseline
         self._phase, self._may_take_turn = Phase.RUNNING, True
         if state is not None:
             self._snapshot_work.use_store(state, self._on_store_changed, self._fail)

@@ -17,7 +17,6 @@ SLOTS: Final = 150
 
 _BUCKETS: Final = len(SHORT_SECONDS) + 1
 _SKEW_SLOTS: Final = 1  # a larger difference between two nodes' clocks is corrected
-_WARM_UP_SLOTS: Final = 2  # from a node's start to its first sample
 _SAMPLING_DELAY_SECONDS: Final = 0.5  # allowed for a node to sample the slot that has just ended
 
 
@@ -87,7 +86,7 @@ class NodeActivity:
 
     def report(self, wall_seconds: float, age_seconds: float | None = None) -> Report:
         """Return the samples. `age_seconds` is the uptime of a node that started with a new data directory."""
-        first_slot = 0 if age_seconds is None else slot_of(wall_seconds - age_seconds) + _WARM_UP_SLOTS
+        first_slot = 0 if age_seconds is None else slot_of(wall_seconds - age_seconds) + 1
         return Report(slot_of(wall_seconds), list(self._samples), first_slot)
 
 
