@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from aegis_replication._core.consensus.leader_lease import SAFE_PART
 from aegis_replication._core.leases.recipes import Read, Recipe, Wait
 from aegis_replication._core.leases.validity import Validity
 from aegis_replication._core.watch.cursors import Position, position_after
@@ -21,6 +22,9 @@ COUNTED: Final = ("lock_acquired", "lease_abandoned", "lease_lost", "write_fence
 TTL_MS_MAX: Final = 1_500
 RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
 KEYS: Final = [b"%b/%d" % (name, number) for name in (b"expiring", b"leased") for number in range(4)]
+
+_TRUST: Final = "no lease expires while its client trusts it"
+_ROUNDING_MS: Final = 1.0  # a Tick carries whole milliseconds
 
 
 class Lease:
@@ -111,6 +115,17 @@ class Holder(CoordinatingClient):
         lease = self._lease
         lease.validity.on_acknowledged(shard, sent_ms, self.own_clock.now_ms)
         self.clock.at(self.own_clock.at(lease.validity.until_ms - 0.01), self._check_trust, lease)
+        self._check_margin(shard, lease)
+
+    def _check_margin(self, shard: Shard, lease: Lease) -> None:
+        """Raise InvariantBroken if the leader of `shard` could expire `lease` during the trust, at the worst drift."""
+        leader, model = self._cluster.current_leader(shard.id), self._model(shard.id)
+        ticker = self._cluster.hosts[leader].replica(shard.id).ticker if leader else None
+        if ticker and (clock := ticker._clock) and clock.term == model.term and lease.id in model.leases:
+            trusted_ms, left_ms = lease.validity.until_ms - self.own_clock.now_ms, model.leases[lease.id][1] - clock.ms
+            if lease.is_valid and trusted_ms > SAFE_PART * (left_ms + _ROUNDING_MS):
+                detail = f"{self.name} trusts lease {lease.id} for {trusted_ms:.1f} ms; {leader} for {left_ms:.1f} ms"
+                raise InvariantBroken(_TRUST, detail)
 
     def _check_trust(self, lease: Lease) -> None:
         """Raise InvariantBroken if `lease` is trusted although a shard has expired it."""
@@ -118,7 +133,7 @@ class Holder(CoordinatingClient):
             for part in self._cluster.shards.shards_within(shard):
                 if lease.id in self._model(part.id).expired:
                     detail = f"{self.name} trusts lease {lease.id}, which has expired in shard {part.id}"
-                    raise InvariantBroken("no lease expires while its client trusts it", detail)
+                    raise InvariantBroken(_TRUST, detail)
 
     # --- locks ---
 

@@ -9,6 +9,7 @@ import msgspec
 from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
 from aegis_replication.simulation.checkers.model import Answer, failure
 from aegis_replication.simulation.checkers.ranges import RangeModel
@@ -48,7 +49,7 @@ class _Expiring(tuple[bytes, int]):
 class CoordinationModel(RangeModel):
     """What a tracked machine must answer, and the changes that its watchers must see."""
 
-    __slots__ = ("_retained", "_rows_max", "_term", "changes", "clock_ms", "expired", "floor", "leases", "reached")
+    __slots__ = ("_retained", "_rows_max", "changes", "clock_ms", "expired", "floor", "leases", "reached", "term")
 
     promise: ClassVar[str] = "leases, ttls and transactions follow the log"
 
@@ -58,7 +59,7 @@ class CoordinationModel(RangeModel):
         self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
-        self.clock_ms = self.floor = self._rows_max = self._term = 0
+        self.clock_ms = self.floor = self._rows_max = self.term = 0
         self._retained: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
@@ -67,7 +68,7 @@ class CoordinationModel(RangeModel):
 
     def apply(self, entry: Entry) -> list[Answer]:
         """Apply `entry` and return the results of its commands."""
-        self._term = entry.term
+        self.term = entry.term
         answers = super().apply(entry)
         self.reached[entry.index] = self.revision
         return answers
@@ -115,8 +116,10 @@ class CoordinationModel(RangeModel):
                 self._rows_max = rows_max
                 self._trim()
                 return self.floor
-            case Tick(term, clock_ms) if term == self._term:
-                self.clock_ms = max(self.clock_ms, clock_ms)
+            case Tick(term, clock_ms) if term == self.term:
+                if clock_ms < self.clock_ms:
+                    raise InvariantBroken("an abandoned lease ends", f"{body} follows a reading of {self.clock_ms}")
+                self.clock_ms = clock_ms
                 for deadline_ms, id in sorted((deadline_ms, id) for id, (_, deadline_ms) in leases.items()):
                     if deadline_ms <= self.clock_ms:
                         self.expired.add(id)
