@@ -94,10 +94,9 @@ WORDS = (
     (r"\basync (with|for|def)\b", r"\1"),
     (r"\s+A cancellation takes effect[^.]*\.", ""),
     (r"\bawait ", ""),
-    (r"\bto await\b", "to call"),
     (r"\bawaited\b", "called"),
     (r"\bAwait `", "Call `"),
-    (r" With own_thread, only read from it\.", " Only read from it."),
+    (r" With `own_thread`, treat it as read-only\.", " Treat it as read-only."),
 )
 
 HEAD = '''"""{subject}

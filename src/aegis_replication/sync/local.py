@@ -47,7 +47,7 @@ class Database(Client):
 
     @property
     def node(self) -> Node:
-        """The embedded node, as in `db.node.is_leader`. With `own_thread`, treat it as read-only."""
+        """The embedded node, as in `db.node.is_leader`. Treat it as read-only."""
         return self._thread.call_function(lambda: self._inner.node)
 
     @property

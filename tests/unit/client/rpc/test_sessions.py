@@ -144,7 +144,7 @@ def test_what_was_on_its_way_when_the_session_was_forgotten_has_an_unknown_outco
         db = cluster.client()
         await db.put("k", "1")
 
-        with pytest.raises(OutcomeUnknown, match="forgotten"):
+        with pytest.raises(OutcomeUnknown, match="session has expired"):
             await db.increment("n")
 
         assert await db.increment("n") == 2  # as it happens, it was applied; and once only

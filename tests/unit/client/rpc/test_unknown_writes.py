@@ -67,7 +67,7 @@ def test_settling_guesses_nothing_without_session_or_client():
             cluster.machine._sessions.clear()
             heal(cluster)
 
-            with pytest.raises(OutcomeUnknown, match="forgotten"):
+            with pytest.raises(OutcomeUnknown, match="session has expired"):
                 await error.settle()
             with pytest.raises(OutcomeUnknown, match="the outcome can't be determined"):
                 await copy.copy(error).settle()
