@@ -292,7 +292,7 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     raft.tick(start + 199)
 
     assert (raft.role, raft.leader) == ("follower", None)
-    assert "no majority" in raft.take_output().changes[-1].why
+    assert "no contact with a majority" in raft.take_output().changes[-1].why
 
 
 def test_a_leader_that_hears_a_majority_stays() -> None:
