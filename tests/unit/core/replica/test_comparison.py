@@ -185,3 +185,13 @@ def test_most_members_are_right(digests: dict[str, bytes], known: dict[str, int]
     ended.answers = digests
 
     assert ended.find_differing(frozenset("abc"), known) == differing
+
+
+def test_a_replica_that_is_past_the_wanted_entry_sends_no_digest() -> None:
+    replica = made(1).hosts["a"].replica(GROUP)
+    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS), no_effects()
+    late._set_wanted(7, "b")
+
+    late.advance(8, 0.0, effects, is_whole=True)
+
+    assert [(target, message.index, message.digest) for target, _, message in effects.messages] == [("b", 7, b"")]
