@@ -198,6 +198,7 @@ class Load:
             yield 0.02
         yield WARM_UP_SHARE * self.seconds
         before = self.counters()
+        yield self.seconds
         while len(self.latencies) == before[0]:
             yield self.seconds
         after = self.counters()
@@ -214,7 +215,8 @@ class Load:
 
     def counters(self) -> tuple[int, float, float, float]:
         """Return the completed calls, the time, and the CPU time of this process and of the servers."""
-        return len(self.latencies), time.perf_counter(), time.process_time(), sum(map(cpu_seconds, self.server_pids))
+        server_cpu = sum(map(cpu_seconds, self.server_pids))  # first, because reading files lets other threads run
+        return len(self.latencies), time.perf_counter(), time.process_time(), server_cpu
 
 
 def requested_loads(calls: Calls) -> Iterator[Load]:
