@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from aegis_replication._core.protocol.wire import (
+    COMMAND,
     LENGTH,
     PING,
     REFUSED_WHEN_FULL,
@@ -31,6 +32,9 @@ PING_SECONDS: Final = 5.0
 SILENCE_MAX: Final = 3  # pings in a row without a byte of the node, after which the connection is given up
 PING_REQUEST: Final = 2**64 - 1  # the request number of pings; requests are numbered from below
 
+# Each part costs the nodes a round of messages, and a part with writes also a flush. Smaller parts gain less than that.
+_PART_SIZE_MIN: Final = 32
+_WRITE_PART_SIZE_MIN: Final = 128
 _PING_PACKET: Final = encode_request(PING, 0, PING_REQUEST, b"")
 _PING_REPLY_START: Final = bytes([REPLY]) + PING_REQUEST.to_bytes(8, "little")
 _REPLY_EXTRA_BYTES: Final = 64 * 1024  # that a reply adds to the largest request or value, at the most
@@ -99,7 +103,11 @@ async def connect_tcp(
 
 
 class TcpClientConnection(WatchedProtocol):
-    """A connection over TCP, or a gRPC stream. The requests of one turn of the event loop are sent with one write."""
+    """A connection over TCP, or a gRPC stream.
+
+    The requests of one turn of the event loop are sent with one write. If they are many, they are sent in parts of half
+    the connection's concurrency, so that the node works on one part while this program prepares the next.
+    """
 
     __slots__ = (
         "_address",
@@ -108,9 +116,11 @@ class TcpClientConnection(WatchedProtocol):
         "_on_replies",
         "_own",
         "_packets",
+        "_part_size",
         "_reply_bytes_max",
         "_requests",
         "_timer",
+        "_unanswered",
         "_up",
         "hello",
         "is_up",
@@ -129,6 +139,8 @@ class TcpClientConnection(WatchedProtocol):
         self._reply_bytes_max = 0  # follows from the node's limits
         self._up: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # the end of the handshake
         self._requests: list[bytes] = []  # of this turn of the event loop
+        self._unanswered = 0  # requests that were written and have no reply yet
+        self._part_size = _PART_SIZE_MIN  # so many requests are written without waiting for the end of the turn
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -144,8 +156,10 @@ class TcpClientConnection(WatchedProtocol):
             return
         requests = self._requests
         requests.append(packet)
-        if len(requests) == 1:
+        if (count := len(requests)) == 1:
             asyncio.get_running_loop().call_soon(self._flush)
+        elif count >= self._part_size and (count >= _WRITE_PART_SIZE_MIN or packet[LENGTH.size] != COMMAND):
+            self._flush()
 
     def close(self) -> None:
         """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
@@ -183,6 +197,7 @@ class TcpClientConnection(WatchedProtocol):
         """Write the requests of this turn."""
         requests = self._requests
         if requests and self.is_up:
+            self._unanswered += len(requests)
             self.transport.write(requests[0] if len(requests) == 1 else b"".join(requests))
         requests.clear()
 
@@ -192,6 +207,7 @@ class TcpClientConnection(WatchedProtocol):
         """Send the client's handshake."""
         self.transport = transport = as_transport(transport)
         tune_socket(transport, dead_seconds=PING_SECONDS * SILENCE_MAX)
+        transport.set_write_buffer_limits(high=0)  # otherwise uvloop delays writes until the end of the turn
         transport.write(encode_hello(self._own))
 
     def data_received(self, data: bytes) -> None:
@@ -211,6 +227,8 @@ class TcpClientConnection(WatchedProtocol):
             self._lose(f"{self._address}: {error}", error)
             return
         if packets:
+            self._part_size = max(_PART_SIZE_MIN, self._unanswered // 2)
+            self._unanswered = max(0, self._unanswered - len(packets))
             self._on_replies(packets)
 
     def _shake_hands(self, data: bytes) -> bool:

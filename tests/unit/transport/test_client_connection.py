@@ -2,6 +2,7 @@
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from aegis_replication._core.protocol.wire import (
     LENGTH,
     OK,
     PING,
+    QUERY,
     Hello,
     Limits,
     encode_hello,
@@ -19,7 +21,7 @@ from aegis_replication._core.protocol.wire import (
 )
 from aegis_replication.errors import ProtocolError, Refused, Unavailable
 from aegis_replication.transport.accepted_client import PortLimits
-from aegis_replication.transport.client_connection import SILENCE_MAX, connect_tcp
+from aegis_replication.transport.client_connection import SILENCE_MAX, TcpClientConnection, connect_tcp
 from tests.support.free_ports import NOBODY
 
 NODE = Hello("client", 1, 1, cluster="c", node="n1", limits=Limits())
@@ -167,6 +169,32 @@ async def test_what_is_sent_in_one_turn_leaves_in_order_and_before_close(sandbox
     await until(lambda: len(received) == sum(map(len, packets)))
 
     assert bytes(received) == b"".join(packets)
+
+
+@pytest.mark.parametrize(
+    ("kind", "count", "first_parts", "later_parts"),
+    [
+        (QUERY, 100, [32, 32, 32, 4], [50, 50]),
+        (COMMAND, 100, [100], [100]),
+        (COMMAND, 400, [128] * 3 + [16], [200] * 2),
+    ],
+)
+async def test_many_requests_leave_in_parts_of_half_the_concurrency(kind, count, first_parts, later_parts) -> None:
+    transport, connection = Mock(), TcpClientConnection("n1:1", NODE, Mock(), Mock())
+    connection.connection_made(transport)
+    connection.data_received(encode_hello(NODE))
+    requests = [encode_request(kind, 1, number, b"") for number in range(count)]
+
+    for parts in (first_parts, later_parts):
+        transport.reset_mock()
+        for request in requests:
+            connection.send(request)
+        await asyncio.sleep(0)
+        written = [call.args[0] for call in transport.write.call_args_list]
+        connection.data_received(b"".join(encode_reply(number, OK, b"") for number in range(count)))
+
+        assert [len(part) // len(requests[0]) for part in written] == parts
+        assert b"".join(written) == b"".join(requests)
 
 
 async def test_a_node_that_falls_silent_is_pinged_and_then_given_up(sandbox: Any, until: Any) -> None:
