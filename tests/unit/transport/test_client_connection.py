@@ -181,6 +181,7 @@ async def test_what_is_sent_in_one_turn_leaves_in_order_and_before_close(sandbox
 )
 async def test_many_requests_leave_in_parts_of_half_the_concurrency(kind, count, first_parts, later_parts) -> None:
     transport, connection = Mock(), TcpClientConnection("n1:1", NODE, Mock(), Mock())
+    transport.get_extra_info.return_value = None
     connection.connection_made(transport)
     connection.data_received(encode_hello(NODE))
     requests = [encode_request(kind, 1, number, b"") for number in range(count)]
