@@ -28,7 +28,7 @@ _TTL_SECONDS_MAX: Final = 0.2
 
 
 class Setup(NamedTuple):
-    """What a workload needs to know about its run."""
+    """The parameters of one run of a watch or lock workload."""
 
     url: str
     directory: Path  # for the workers' logs

@@ -47,7 +47,7 @@ class _Expiring(tuple[bytes, int]):
 
 
 class CoordinationModel(RangeModel):
-    """What a tracked machine must answer, and the changes that its watchers must see."""
+    """A model of a tracked machine, which predicts its results and the changes that watchers see."""
 
     __slots__ = ("_retained", "_rows_max", "changes", "clock_ms", "expired", "floor", "leases", "reached", "term")
 
