@@ -17,6 +17,7 @@ from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.comparison import DigestPace
 from aegis_replication._core.replica.effects import Effects, no_effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
@@ -55,6 +56,7 @@ class ReplicationEngine:
     """All replicas of one node. A host calls `handle` for each event, then `take_effects` until there are none."""
 
     __slots__ = (
+        "_digest_pace",
         "_dirty",
         "_effects",
         "_handlers",
@@ -90,6 +92,7 @@ class ReplicationEngine:
         self._random = random
         self._value_bytes: int | None = None  # None: each machine keeps the limit that it was made with
         self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
+        self._digest_pace = DigestPace()
         self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
@@ -141,6 +144,7 @@ class ReplicationEngine:
             now_ms=self.now_ms,
             addresses=self.addresses,
             pace=self._pace,
+            digest_pace=self._digest_pace,
             founding=founding,
         )
 

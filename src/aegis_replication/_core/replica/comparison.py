@@ -25,8 +25,8 @@ from aegis_replication.events import StatesAgree, StatesDiffer
 from aegis_replication.state_machine._user.member_programs import state_format
 from aegis_replication.state_machine.base import Machine, comparable_pieces
 
-SHARE: Final = 100
-"""The pause between two comparisons is this many times as long as the leader's digest took: they cost 1 % at most."""
+SHARE: Final = 25
+"""The pause after a digest, as a multiple of its duration. With pacing, comparisons use about 1 % of a node's time."""
 
 PATIENCE: Final = 6
 """The reply timeout, as a multiple of the comparison interval or the leader's hashing time, whichever is longer."""
@@ -35,12 +35,31 @@ TURN_BYTES: Final = 128 * 1024
 TURN_PIECES: Final = 200
 """How much of a state is digested in one turn. Two bounds, as pieces may be large or small."""
 
-_UNPACED_TURNS: Final = 32
-_PAUSE_MS: Final = 15.0
-"""A paced digest pauses for this long after each further turn, as a state on disk may take minutes to read."""
+_STEP_MS: Final = 15.0
+_BURST_STEPS: Final = 4
+"""A node digests one turn's amount in each _STEP_MS, which takes about 3 ms. An idle node may run ahead by a burst."""
 
 NAMED_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
+
+
+class DigestPace:
+    """The rate limiter for the digests of all replicas of a node, so that they don't delay requests and heartbeats."""
+
+    __slots__ = ("_free_ms",)
+
+    def __init__(self) -> None:
+        self._free_ms = -inf  # when all reserved steps are paid for
+
+    def reserve(self, now_ms: float) -> float:
+        """Reserve one step after all earlier reservations, and return when it may run."""
+        start_ms = max(self._free_ms, now_ms - _BURST_STEPS * _STEP_MS)
+        self._free_ms = start_ms + _STEP_MS
+        return start_ms
+
+    def refund(self, fraction: float) -> None:
+        """Give back the `fraction` of a step that was not used."""
+        self._free_ms -= fraction * _STEP_MS
 
 
 class StateComparison:
@@ -54,12 +73,12 @@ class StateComparison:
         "_due_ms",
         "_every_ms",
         "_format",
-        "_is_paced",
         "_machine",
+        "_pace",
         "_pieces",
         "_raft",
+        "_rested_ms",
         "_summed",
-        "_turns",
         "advance_ms",
         "compared",
         "differing",
@@ -67,9 +86,11 @@ class StateComparison:
         "wanted",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, every_ms: float, *, is_paced: bool = False) -> None:
-        # How many turns the digest has taken, and when it continues; infinite unless it pauses.
-        self._is_paced, self._turns, self.resume_ms = is_paced, 0, inf
+    def __init__(self, raft: Raft, machine: Machine, every_ms: float, pace: DigestPace) -> None:
+        # When the next step of the digest may run; infinite unless the digest waits for a reserved step.
+        self._pace, self.resume_ms = pace, inf
+        # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
+        self._rested_ms = -inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
         self._format = state_format(machine)
         # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
@@ -114,7 +135,7 @@ class StateComparison:
     def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
         """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
         self.wanted, self._asker, self._pieces = index, asker, None
-        self._turns, self.resume_ms = 0, inf
+        self.resume_ms = inf
 
     def abandon(self) -> None:
         """Stop the digest in progress without an answer."""
@@ -157,19 +178,20 @@ class StateComparison:
     def _digest_some(self, now_ms: float, effects: Effects) -> None:
         """Digest the next pieces of the copy, as many as one turn may; after the last one, answer with the digest."""
         assert self._pieces is not None, "no state is being digested"
-        if now_ms < self.resume_ms < inf:
+        if self.resume_ms == inf:
+            self.resume_ms = self._pace.reserve(now_ms)
+        if now_ms < self.resume_ms:
             return
-        self._turns += 1
-        if self._is_paced and self._turns > _UNPACED_TURNS:
-            self.resume_ms = now_ms + _PAUSE_MS
-        is_over, size = True, 0
+        self.resume_ms = inf
+        count = size = 0
         for piece in islice(self._pieces, TURN_PIECES):
-            is_over = False
             self._summed.update(piece)
-            size += len(piece)
+            count, size = count + 1, size + len(piece)
             if size >= TURN_BYTES:
                 break
-        if is_over:
+        self._pace.refund(max(0.0, 1.0 - max(count / TURN_PIECES, size / TURN_BYTES)))
+        self._rested_ms = now_ms + SHARE * (now_ms - self._began_ms)
+        if not count:
             self.compared = self.wanted
             self._answer(self._summed.digest(), now_ms, effects)
 
@@ -201,7 +223,8 @@ class StateComparison:
     def _run_comparisons(self, now_ms: float, effects: Effects) -> None:
         """End the comparison under way if its time has come, or else start the next one."""
         if self._due_ms == inf:
-            self._due_ms = now_ms + self._every_ms / 5  # soon: the former leader's last one may have been cut off
+            # Soon, because the former leader's last comparison may have been cut off.
+            self._due_ms = max(now_ms + self._every_ms / 5, self._rested_ms)
         connected = self._raft.peer_infos
         if self._current is not None:
             self._current.forget_removed(self._raft.configuration.members)

@@ -18,7 +18,7 @@ from aegis_replication._core.replica.administration import Administration
 from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.comparison import StateComparison
+from aegis_replication._core.replica.comparison import DigestPace, StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.lifting import lift_revision
@@ -99,6 +99,7 @@ class Replica:
         now_ms: float,
         addresses: dict[NodeId, str],
         pace: Pace,
+        digest_pace: DigestPace,
         founding: Bootstrap | None = None,
     ) -> None:
         self.node, self.group = node, group
@@ -157,9 +158,7 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits, self.waits, self.watches)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
-        self.comparison = StateComparison(
-            self.raft, self.machine, spec.limits.compare_every_ms, is_paced=self.store is not None
-        )
+        self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace)
         self.snapshots = (
             Snapshots(group, self.raft, spec.recovered)
             if self.store is None
@@ -235,8 +234,8 @@ class Replica:
         due_ms = self.raft.deadline_ms
         if self._coordination_due_ms < due_ms:
             due_ms = self._coordination_due_ms
-        if self.store is not None:
-            due_ms = min(due_ms, self.comparison.resume_ms)
+        if self.comparison.resume_ms < due_ms:
+            due_ms = self.comparison.resume_ms
         return min(due_ms, self.sending.due_ms) if self.sending.transfers else due_ms
 
     # --- events ---

@@ -16,6 +16,9 @@ from aegis_replication.state_machine.store import OrderedStore, Row
 _PIECE_BYTES: Final = 128 * 1024
 """The size of a piece of rows. Replicated state depends on it: never change it."""
 
+_COMPARED_BYTES: Final = 4 * 1024
+"""How many bytes of rows a comparison reads at once. The digest doesn't depend on it."""
+
 
 class TableHead(msgspec.Struct, frozen=True, array_like=True):
     """The first piece of a table."""
@@ -81,7 +84,7 @@ def comparable_table(cls: InstanceClass, table: InstanceTable) -> Iterator[bytes
     residents = {key: normalize(instance) for key, instance in table.residents()}
     return (
         _encode((cls.kind, row[0], row[2], part))
-        for row in chain.from_iterable(table.rows.snapshot(_PIECE_BYTES))
+        for row in chain.from_iterable(table.rows.snapshot(_COMPARED_BYTES))
         for part in (normalize(cls.decode_row(row[1])) if row[1] else residents.pop(row[0]))
     )
 

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.protocol.admin import Transfer
-from aegis_replication._core.replica.comparison import TURN_BYTES, Comparison, StateComparison
+from aegis_replication._core.replica.comparison import TURN_BYTES, Comparison, DigestPace, StateComparison
 from aegis_replication._core.replica.effects import no_effects
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
@@ -129,20 +129,36 @@ class Large:
     freeze = comparable_pieces
 
 
-def test_a_large_state_is_digested_a_piece_at_a_time() -> None:
-    cluster = made(1)
-    replica = cluster.hosts["a"].replica(GROUP)
-    machine = Large()
-    taken = StateComparison(replica.raft, machine, EVERY_MS)  # type: ignore[arg-type]
-    taken.wanted = 7
-    pulled = []
+def test_large_states_of_one_node_share_its_rate_of_digest_steps() -> None:
+    raft, pace = made(1).hosts["a"].replica(GROUP).raft, DigestPace()
+    machines = [Large() for _ in range(8)]
+    comparisons = [StateComparison(raft, machine, EVERY_MS, pace) for machine in machines]
+    for each in comparisons:
+        each.wanted = 7
+    pulled = {}
 
-    while taken.has_work(7):
-        taken.advance(7, 0.0, cluster.hosts["a"].engine._effects, is_whole=True)
-        pulled.append(machine.pulled)
+    for now_ms in range(0, 13_000, 5):
+        for each in comparisons:
+            each.advance(7, now_ms, no_effects(), is_whole=True)
+        pulled[now_ms] = [machine.pulled for machine in machines]
 
-    assert pulled[:4] == [0, 1, 2, 3]
-    assert pulled[-1] == 100
+    assert sum(pulled[10]) <= 5
+    assert all(48 <= count <= 52 for count in pulled[6_000])
+    assert [each.compared for each in comparisons] == [7] * 8
+
+
+def test_a_new_leader_does_not_repeat_an_expensive_comparison_at_once() -> None:
+    cluster = made()
+    machines = {node: Large() for node in cluster.nodes}
+    for node, machine in machines.items():
+        comparison(cluster, node)._machine = machine
+    cluster.run(2_500.0)
+    assert [machine.pulled for machine in machines.values()] == [100] * 3
+
+    assert cluster.administer(Transfer("b"))
+    cluster.run(1_000.0)
+
+    assert [machine.pulled for machine in machines.values()] == [100] * 3
 
 
 class Broken(Large):
@@ -154,7 +170,7 @@ class Broken(Large):
 
 def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
-    broken = StateComparison(replica.raft, Broken(), EVERY_MS)  # type: ignore[arg-type]
+    broken = StateComparison(replica.raft, Broken(), EVERY_MS, DigestPace())  # type: ignore[arg-type]
     effects = no_effects()
 
     for entry in (7, 8):
@@ -189,7 +205,7 @@ def test_most_members_are_right(digests: dict[str, bytes], known: dict[str, int]
 
 def test_a_replica_that_is_past_the_wanted_entry_sends_no_digest() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
-    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS), no_effects()
+    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestPace()), no_effects()
     late._set_wanted(7, "b")
 
     late.advance(8, 0.0, effects, is_whole=True)
