@@ -1,6 +1,6 @@
 """The client's calls for watches, expiry, leases, locks and elections."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
@@ -32,7 +32,7 @@ class CoordinationClient:
     _renewals: Renewals
     _topology: Callable[..., Awaitable[Topology]]
     _read: Callable[..., Awaitable[Any]]
-    _write: Callable[..., Awaitable[Any]]
+    _write: Callable[..., Coroutine[Any, Any, Any]]
 
     def watch(
         self,

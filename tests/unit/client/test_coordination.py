@@ -146,6 +146,45 @@ async def test_a_lock_is_fair_and_waiters_that_give_up_leave_nothing(cluster: Lo
 
 
 @story()
+async def test_leadership_passes_to_a_known_successor_in_one_revision(cluster: LocalCluster, db: Client) -> None:
+    election, tasks, tokens = db.election("job"), [], []
+
+    async def lead(name: str) -> None:
+        async with election.campaign(name) as held:
+            assert await db.batch().fence(held).put("by", name).commit()
+            tokens.append(held.token)
+
+    async with election.campaign("a"), db.watch("locks/{job}/holder/0") as changes:
+        for name in "bcd":
+            tasks.append(asyncio.create_task(lead(name)))
+            await asyncio.sleep(0.1)
+        cursor = changes.cursor
+    await asyncio.gather(*tasks)
+
+    async with db.watch(since=cursor) as changes:
+        seen = await take(changes, 6)
+    assert [each.value for each in seen] == [None, b"b", None, b"c", b"d", None], "only c has seen a successor"
+    assert tokens == [each.version for each in seen if each.value]
+
+
+@story(3)
+async def test_a_watch_follows_the_leadership(cluster: LocalCluster, db: Client) -> None:
+    writer, now = cluster.client(), asyncio.get_running_loop().time
+    async with db.watch("a") as changes:
+        await writer.put("a", "0")
+        await anext(changes)
+        await Cluster(writer).transfer()
+        for _ in range(3):
+            await writer.put("a", "1")
+            written_at = now()
+            await anext(changes)
+            delay = now() - written_at
+            await asyncio.sleep(0.107)
+
+    assert delay < 0.001
+
+
+@story()
 async def test_a_semaphore_admits_its_stored_number(cluster: LocalCluster, db: Client) -> None:
     async with db.semaphore("s", 2), db.semaphore("s", 2):
         with pytest.raises(aegis.NotAcquired):

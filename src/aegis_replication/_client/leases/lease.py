@@ -2,9 +2,9 @@
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from aegis_replication._base import clock
 from aegis_replication._client.leases.renewal import Kept, Renewals
@@ -39,6 +39,7 @@ class Lease:
         self._timer: asyncio.TimerHandle | None = None
         self._why_ended = ""
         self._on_lost: Callable[[], object] = lambda: None
+        self._last_write: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent just before the revocation
         self._body: tuple[asyncio.Task[object], int] | None = None  # with its earlier cancellation requests
 
     @property
@@ -150,6 +151,8 @@ class Lease:
         if self._timer is not None:
             self._timer.cancel()
         if (topology := self._topology) is not None and not topology.exchange.is_closed:
+            if self._last_write is not None:
+                topology.exchange.spawn(self._last_write()).add_done_callback(ignore_error)
             revoking = topology.exchange.spawn(revoke(topology, self.id, self._asked))
             revoking.add_done_callback(ignore_error)
             await asyncio.wait([revoking], timeout=seconds if self._timer else 0)

@@ -1,20 +1,23 @@
 """Locks and semaphores: the requests behind the steps of a recipe."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from aegis_replication._base.arguments import real_number
 from aegis_replication._client.leases.lease import Lease
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.watch.stream import Watch
-from aegis_replication._core.leases.recipes import Read, Recipe, Wait
+from aegis_replication._core.leases.recipes import Acquired, Read, Recipe, Wait
 from aegis_replication._core.watch.cursors import Position, Span, position_after
+from aegis_replication._core.watch.feed import Change
 from aegis_replication.errors import Compacted, InvalidArgument, LeaseLost, NotAcquired, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, Condition, Store
-from aegis_replication.state_machine.coordination import Select, WholeItem
+from aegis_replication.state_machine.coordination import Select, Selection
 
 
 class Held:
@@ -43,7 +46,7 @@ class Lock:
         value: bytes,
         timeout: float | None,
         make_lease: Callable[[], Lease],
-        write: Callable[[Batch], Awaitable[Any]],
+        write: Callable[[Batch], Coroutine[Any, Any, Any]],
     ) -> None:
         self._seconds = None if timeout is None else real_number(timeout)
         if timeout is not None and (self._seconds is None or not self._seconds >= 0):
@@ -67,8 +70,7 @@ class Lock:
         while True:
             lease = self._make_lease()
             try:
-                await lease._start()
-                fence = await self._run_recipe(lease, deadline)
+                fence, handoff = await self._run_recipe(lease, deadline)
                 if not lease.is_valid:
                     raise lease._error()
             except BaseException as error:
@@ -78,6 +80,8 @@ class Lock:
                 if not isinstance(error, LeaseLost):
                     raise
             else:
+                if handoff is not None:
+                    lease._last_write = partial(self._write, handoff)
                 held = self._holders[owner] = Held(lease, fence)
                 return held
 
@@ -86,23 +90,33 @@ class Lock:
         held = self._holders.popitem()[1] if len(self._holders) == 1 else self._holders.pop(owner)
         await held.lease.__aexit__(None, error, None)
 
-    async def _run_recipe(self, lease: Lease, deadline: float | None) -> Condition:
-        """Execute the steps of an acquisition, and return the fence. Raises NotAcquired at `deadline`."""
+    async def _run_recipe(self, lease: Lease, deadline: float | None) -> Acquired:
+        """Start `lease`, and execute the steps of an acquisition. Raises NotAcquired at `deadline`."""
         topology = await lease._connect()
         steps = self._recipe.acquire(lease.id, self._value, waits=self._seconds != 0)
-        positions: dict[Shard, Position] = {}
-        result: Any = None
+        first = next(steps)
+        assert isinstance(first, Read), f"a recipe begins with {first}"
+        reading = topology.exchange.loop.create_task(_read(topology, first))  # concurrently with the grant
+        result: Any
+        try:
+            await lease._start()
+            result, positions = await reading
+        finally:
+            reading.cancel()
+            reading.add_done_callback(ignore_error)
         while True:
             try:
                 step = steps.send(result)
             except StopIteration as end:
-                if isinstance(end.value, Condition):
+                if isinstance(end.value, Acquired):
                     return end.value
                 break
             if isinstance(step, Read):
                 result, positions = await _read(topology, step)
             elif isinstance(step, Wait):
-                if not await _wait(topology, step, positions, lease, deadline):
+                try:
+                    result = await _wait(topology, step, positions, lease, deadline)
+                except TimeoutError:
                     break
             else:
                 for operation in step.operations:
@@ -112,34 +126,35 @@ class Lock:
         raise NotAcquired(f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer")
 
 
-async def _read(topology: Topology, span: Span) -> tuple[dict[bytes, WholeItem], dict[Shard, Position]]:
-    """Return the items of `span`, and the positions from which a watch sees every later change."""
-    items: dict[bytes, WholeItem] = {}
+async def _read(topology: Topology, span: Span) -> tuple[list[Selection], dict[Shard, Position]]:
+    """Return the pages of `span`, and the positions from which a watch sees every later change."""
 
-    async def read(shard: Shard) -> Position:
-        """Collect the items of one shard, and return its position."""
+    async def read(shard: Shard) -> list[Selection]:
+        """Return the pages of one shard."""
         pages = [await topology.ask(shard, Select(*span))]
         while pages[-1].cursor is not None:
             pages.append(await topology.ask(shard, Select(pages[-1].cursor, span[1])))
-        items.update(item for page in pages for item in page.items)
-        return position_after(shard, pages[0], initial=False)
+        return pages
 
-    return items, await topology.each(read, span)
+    found = await topology.each(read, span)
+    positions = {shard: position_after(shard, pages[0], initial=False) for shard, pages in found.items()}
+    return [page for pages in found.values() for page in pages], positions
 
 
 async def _wait(
     topology: Topology, span: Span, positions: dict[Shard, Position], lease: Lease, deadline: float | None
-) -> bool:
-    """Wait for a change of `span` after `positions`. Return False at `deadline`; raise LeaseLost if `lease` ends."""
+) -> Change | None:
+    """Return the first change of `span` after `positions`, or None if the history no longer has it.
+
+    Raises TimeoutError at `deadline`, and LeaseLost if `lease` ends.
+    """
     watch = Watch(lease._connect, span)
     watch._follow(topology, positions)
-    try:
-        with suppress(Compacted):
-            async with watch, asyncio.timeout_at(deadline):
-                while watch._take() is None:
-                    if not lease.is_valid:
-                        raise lease._error()
-                    await watch._advance()
-    except TimeoutError:
-        return False
-    return True
+    change = None
+    with suppress(Compacted):
+        async with watch, asyncio.timeout_at(deadline):
+            while (change := watch._take()) is None:
+                if not lease.is_valid:
+                    raise lease._error()
+                await watch._advance()
+    return change

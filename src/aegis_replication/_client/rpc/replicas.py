@@ -40,6 +40,7 @@ class Replicas:
         self.links = Links(connector, self._waiting, self._on_replies, self._on_lost)
         self._next_number = 1
         self._chosen: dict[GroupId, str] = {}  # the address that is asked, drawn at the group's first read
+        self._preferred: dict[GroupId, str] = {}
         self._refusal: Refusal | None = None  # makes the error of every read, while the client can't be used
         self._is_closed = False
 
@@ -113,8 +114,9 @@ class Replicas:
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
     def prefer(self, group: GroupId, address: str) -> None:
-        """Send the reads of `group` to `address`, unless a replica has been chosen."""
-        self._chosen.setdefault(group, address)
+        """Send the reads of `group` to `address`, unless they have left that address since it was preferred."""
+        if self._preferred.get(group) != address:
+            self._preferred[group] = self._chosen[group] = address
 
     def _choose(self, locator: Locator) -> str:
         """Return the address of the group's current replica, chosen at random on the first read."""

@@ -33,6 +33,8 @@ class Watch:
         self._fetches: dict[Shard, asyncio.Task[Any]] = {}
         self._positions: dict[bytes, Position] = {}  # after the delivered changes, by first token
         self._ready: deque[Change] = deque()
+        self._terms: dict[int, int] = {}  # the highest seen, by shard id
+        self._has_fetched = asyncio.Event()
         self._is_closed = False
 
     @property
@@ -92,6 +94,7 @@ class Watch:
     async def _start_in(self, shard: Shard) -> Position:
         """Return the starting position in `shard`."""
         found = await self._topology.ask(shard, Select(*self._span, limit=0))
+        self._terms[shard.id] = found.header.term
         if self._since is None:
             return position_after(shard, found, initial=self._initial)
         position = position_in(shard, self._since)
@@ -120,17 +123,31 @@ class Watch:
         if self._ready:
             return
         for shard, feed in self._feeds.items():
-            if shard not in fetches and (is_synced or feed.position.listing is not None):
+            if shard not in fetches and (feed.position.listing is not None or is_synced):
                 fetches[shard] = exchange.spawn(self._fetch(shard, feed))
-                fetches[shard].add_done_callback(ignore_error)
-        await asyncio.wait(fetches.values(), return_when=asyncio.FIRST_COMPLETED)
-        oldest = next((shard for shard, fetch in fetches.items() if fetch.done()), None)
+                fetches[shard].add_done_callback(self._on_fetch_ended)
+        if (oldest := self._oldest_fetched()) is None:
+            self._has_fetched.clear()
+            await self._has_fetched.wait()
+            oldest = self._oldest_fetched()
         if oldest is None or self._ready or self._is_closed or (fetch := fetches.pop(oldest)).cancelled():
             return
         try:
             self._accept(oldest, fetch.result())
         except DeadlineExceeded as error:
             raise Unavailable(str(error)) from None
+
+    def _oldest_fetched(self) -> Shard | None:
+        """Return the shard of the oldest fetch that has ended, if there is one."""
+        for shard, fetch in self._fetches.items():
+            if fetch.done():
+                return shard
+        return None
+
+    def _on_fetch_ended(self, fetch: "asyncio.Task[Any]") -> None:
+        """Wake the iteration, unless the fetch has done that itself."""
+        if fetch.cancelled() or fetch.exception() or isinstance(fetch.result(), dict):
+            self._has_fetched.set()
 
     def _accept(self, shard: Shard, result: Any) -> None:
         """Apply the result of `_fetch`."""
@@ -148,12 +165,18 @@ class Watch:
         query = feed.query(int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000)))
         try:
             if isinstance(query, Changes):
-                return type(query).decode_result(
-                    await topology.polls.poll(topology.group(shard), query, topology.seconds)
-                )
-            return await topology.ask(shard, query)
+                group = topology.group(shard)
+                page = Changes.decode_result(await topology.polls.poll(group, query, topology.seconds))
+                if page.header.term > self._terms.setdefault(shard.id, page.header.term):
+                    # This query finds the new leader for later polls. Followers learn of a commit with a delay.
+                    self._terms[shard.id] = page.header.term
+                    group.send_query(Select(*self._span, limit=0), topology.seconds).add_done_callback(ignore_error)
+            else:
+                page = await topology.ask(shard, query)
         except ShardSplit:
             parts = await topology.parts(shard, self._span)
-        return await topology.each(
-            lambda part: self._skip_empty_listing(part, position_in(part, [feed.position])), self._span, parts
-        )
+            return await topology.each(
+                lambda part: self._skip_empty_listing(part, position_in(part, [feed.position])), self._span, parts
+            )
+        self._has_fetched.set()  # one iteration of the event loop earlier than the task's callback
+        return page

@@ -89,7 +89,7 @@ class Polls:
             return self.take_all()
         ready = self._take(self._match(history)) if revision != self._revision else []
         self._revision = revision
-        while self.deadline_ms <= now_ms:
+        while self.parked and self._deadlines[0][0] <= now_ms:
             ready += self._take([self._deadlines[0][1]])
         return ready + self.take_all() if self._turnover >= _TURNOVER_MAX else ready
 

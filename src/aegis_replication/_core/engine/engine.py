@@ -248,7 +248,7 @@ class ReplicationEngine:
             if now_ms < leased.until_ms:
                 effects.replies += leased.replies
             elif replica := self._replica(leased.group):
-                replica.reads.confirm_by_round(leased.queries)
+                replica.reads.confirm_late(leased.queries)
         effects.leased = []
 
     settle_leased = release_leased  # the name of earlier releases

@@ -2,30 +2,47 @@
 
 Safety rests on one key: the holder creates `holder/N` under its lease, and that key's version is its fencing token.
 The keys under `waiting/` only provide fairness. Revoking the lease releases the slot or leaves the queue.
+
+If the holder of a lock knows its successor, it hands the lock over before it revokes its lease: under its own fence, it
+writes `holder/0` with the successor's lease. The successor sees that in its watch, and writes nothing itself.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put, Store, prefix_end
-from aegis_replication.state_machine.coordination import WholeItem
+from aegis_replication.state_machine.coordination import Selection, WholeItem
 
 SLOTS_MAX: Final = 10_000
 
+_ACCEPTS_HANDOFF: Final = b"+"
+_HANDOFF_VALUE_BYTES_MAX: Final = 1_024
+"""A waiter accepts a handoff by storing this prefix and its value. Large values would slow down every Read."""
+
 
 class Read(NamedTuple):
-    """Read a range linearizably. Result: a mapping from key to WholeItem."""
+    """Read a range linearizably. Result: a list with the Selection of each page and shard."""
 
     start: bytes
     end: bytes | None
 
 
 class Wait(NamedTuple):
-    """Wait until a range has changed since the last Read. Returning early is harmless."""
+    """Wait until a range has changed since the last Read. Returning early is harmless.
+
+    Result: the first Change, or None.
+    """
 
     start: bytes
     end: bytes | None
+
+
+class Acquired(NamedTuple):
+    """The result of an acquisition. The holder may send `handoff` only after it has stopped trusting its lease."""
+
+    fence: Condition
+    handoff: Batch | None
 
 
 class Recipe:
@@ -46,38 +63,65 @@ class Recipe:
         """Return the key that exists while `slot` is held."""
         return b"%b%d" % (self._holders, slot)
 
-    def acquire(
-        self, lease: int, value: bytes, *, waits: bool
-    ) -> Generator[Read | Wait | Batch, Any, Condition | None]:
-        """Yield steps, each of which is sent its result, and return the fence.
+    def acquire(self, lease: int, value: bytes, *, waits: bool) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
+        """Yield steps, each of which is sent its result, until a slot is acquired.
 
         Without `waits`, return None instead of queueing. If a step fails, the caller must revoke `lease`.
         """
-        own = b"%b%016x" % (self._waiters, lease)
+        own, first_slot = b"%b%016x" % (self._waiters, lease), self.holder_key(0)
+        accepts_handoff = self.slots == 1 and len(value) <= _HANDOFF_VALUE_BYTES_MAX
+        was_queued = False
         while True:
-            items: Mapping[bytes, WholeItem] = yield Read(self.prefix, prefix_end(self.prefix))
+            pages: Sequence[Selection] = yield Read(self.prefix, prefix_end(self.prefix))
+            items = {key: item for page in pages for key, item in page.items}
+            if first_slot in items and items[first_slot].lease == lease:
+                return self._acquired(first_slot, items[first_slot].version, own, pages)
             self._check_size(items)
             size = items.get(self._size)
             same_size = Condition(self._size, expect_version=size.version if size else 0)
             free = next((key for key in map(self.holder_key, range(self.slots)) if key not in items), None)
             ahead = self._waiter_before(own, items)
             if self.slots > 1 and size is None:
-                unlocked = Condition(self.holder_key(0), expect_version=0)
-                yield Batch((Put(self._size, b"%d" % self.slots),), (same_size, unlocked))
+                yield Batch(
+                    (Put(self._size, b"%d" % self.slots),), (same_size, Condition(first_slot, expect_version=0))
+                )
                 continue
             if ahead or not free:
                 if not waits:
                     return None
                 if own not in items:
-                    yield Batch((Store(own, b"", lease),))
+                    yield Batch((Store(own, _ACCEPTS_HANDOFF + value if accepts_handoff else b"", lease),))
+                    # A newcomer can't be first until `ahead` is gone. A waiter whose key vanished may hold the lock.
+                    if ahead and len(pages) == 1 and not was_queued:
+                        yield Wait(ahead, ahead + b"\0")
+                    was_queued = True
                     continue
-                yield Wait(ahead, ahead + b"\0") if ahead else Wait(self._holders, prefix_end(self._holders))
+                change = yield Wait(ahead, ahead + b"\0") if ahead else Wait(self._holders, prefix_end(self._holders))
                 if ahead or self.slots > 1:
                     continue
-            slot = free or self.holder_key(0)  # the first waiter of a lock needs no Read to know which key is free
+                if change is not None and change.key == first_slot and change._lease == lease:
+                    return self._acquired(first_slot, change.version, own, pages)
+            slot = free or first_slot  # the first waiter of a lock needs no Read to know which key is free
             is_free = Condition(slot, expect_version=0)
             if result := (yield Batch((Store(slot, value, lease), Delete(own)), (is_free, same_size))):
-                return Condition(slot, expect_version=result.results[0])
+                return self._acquired(slot, result.results[0], own, pages)
+
+    def _acquired(self, slot: bytes, token: int, own: bytes, pages: Sequence[Selection]) -> Acquired:
+        """Return the fence, and the handoff to the first other waiter in `pages` if that waiter accepts one.
+
+        Only a single page proves that this waiter stays the first, and that its lease exists in the slot's shard.
+        """
+        fence = Condition(slot, expect_version=token)
+        queue = [
+            (item.version, key, item) for key, item in pages[0].items if key.startswith(self._waiters) and key != own
+        ]
+        if len(pages) > 1 or not queue:
+            return Acquired(fence, None)
+        version, key, waiter = min(queue)
+        if not waiter.lease or not waiter.value.startswith(_ACCEPTS_HANDOFF):
+            return Acquired(fence, None)
+        store = Store(slot, waiter.value.removeprefix(_ACCEPTS_HANDOFF), waiter.lease)
+        return Acquired(fence, Batch((store, Delete(key)), (fence, Condition(key, expect_version=version))))
 
     def _waiter_before(self, own: bytes, items: Mapping[bytes, WholeItem]) -> bytes | None:
         """Return the key before `own` in the queue or, if `own` isn't queued, the last key."""

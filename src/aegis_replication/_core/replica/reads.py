@@ -131,9 +131,19 @@ class Reads:
         self.count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 
-    def serve_next(self, queries: list[Query]) -> None:
-        """Queue woken polls for the next `serve`. They were confirmed before they were parked."""
-        self.ready.appendleft((0, queries))
+    def confirm_late(self, queries: Sequence[Query]) -> None:
+        """Confirm `queries` by a round, and all parked polls too, which may have been accepted by the same old time."""
+        self.confirm_by_round([*queries, *(self._watches.polls.take_all() if self._watches else ())])
+
+    def serve_next(self, queries: list[Query], effects: Effects) -> None:
+        """Queue woken polls for the next `serve`. They were confirmed before they were parked.
+
+        A poll that was parked for these same `effects` still depends on the host's check of the time.
+        """
+        if unchecked := [each.until_ms for each in effects.leased if each.group == self._raft.group]:
+            self.leased.appendleft((0, min(unchecked), queries))
+        else:
+            self.ready.appendleft((0, queries))
         self.count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 

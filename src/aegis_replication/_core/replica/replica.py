@@ -465,8 +465,7 @@ class Replica:
             self._note_members(effects)
         watches, ticker = self.watches, self.ticker
         if watches and ticker and (watches.machine.tracked or ticker.pending or watches.early):
-            self._coordinate(watches, ticker, effects)
-            self._serve_reads(output, effects)
+            self._coordinate(watches, ticker, output, effects)
             self._coordination_due_ms = min(ticker.due_ms, watches.polls.deadline_ms)
         elif reads.count or reads.unfinished:
             self._serve_reads(output, effects)
@@ -474,16 +473,22 @@ class Replica:
             return True
         return self._has_more()
 
-    def _coordinate(self, watches: Watches, ticker: Ticker, effects: Effects) -> None:
-        """Queue a Tick if one is due, and wake the parked queries that the applied entries concern."""
+    def _coordinate(self, watches: Watches, ticker: Ticker, output: Output, effects: Effects) -> None:
+        """Queue a Tick if one is due, wake the parked queries that the applied entries concern, and serve reads."""
         if ticker.pending:
             ticker.discard_replies(effects.replies)
+        earlier = 0
         if self.commands.unfinished_entry is None:
             ticker.advance()
             if watches.early and (queries := watches.take_tracked()):
                 self.reads.confirm_by_round(queries)
             if watches.polls.parked and (queries := watches.take_polls()):
-                self.reads.serve_next(queries)
+                self.reads.serve_next(queries, effects)
+                earlier = len(effects.replies)
+        if self.reads.count or self.reads.unfinished:
+            self._serve_reads(output, effects)
+        if earlier:  # events leave before the replies to writes: the next holder of a lock may be waiting for one
+            effects.replies[:] = effects.replies[earlier:] + effects.replies[:earlier]
 
     def _lift(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""

@@ -30,6 +30,7 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     ends_revision: bool  # whether this is the watch's last change of that revision
     _after: Position
     _watch: tuple[Span, Mapping[bytes, Position]]
+    _lease: int = 0  # of the key after the change; not set for initial keys
 
     @property
     def cursor(self) -> str:
@@ -88,8 +89,8 @@ class Feed:
             is_last = following != row.revision
             place = (row.revision + 1, 0) if is_last else (row.revision, row.position + 1)
             after = Position(at.start, at.end, at.history_id, *place)
-            value, version = (row.after.value, row.after.version) if row.after else (None, 0)
+            value, version, lease = (row.after.value, row.after.version, row.after.lease) if row.after else (None, 0, 0)
             previous = row.before.value if row.before else None
             kind = _KINDS[row.cause]
-            changes.append(Change(kind, row.key, value, previous, version, row.revision, is_last, after, watch))
+            changes.append(Change(kind, row.key, value, previous, version, row.revision, is_last, after, watch, lease))
         return changes

@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from aegis_replication._core.consensus.leader_lease import SAFE_PART
-from aegis_replication._core.leases.recipes import Read, Recipe, Wait
+from aegis_replication._core.leases.recipes import Acquired, Read, Recipe, Wait
 from aegis_replication._core.leases.validity import Validity
 from aegis_replication._core.watch.cursors import Position, position_after
 from aegis_replication._core.watch.feed import Feed
@@ -17,7 +17,7 @@ from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
 
-COUNTED: Final = ("lock_acquired", "lease_abandoned", "lease_lost", "write_fenced_off")
+COUNTED: Final = ("lock_acquired", "lock_handed_over", "lease_abandoned", "lease_lost", "write_fenced_off")
 
 TTL_MS_MAX: Final = 1_500
 RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
@@ -65,15 +65,18 @@ class Holder(CoordinatingClient):
             yield from self._commit(ask.batch(ask.Store(key, b"", 0, ttl_ms) for key in random.sample(KEYS, 2)))
         else:
             lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
-            fence = yield from self._acquire(random.choice(RECIPES))
-            if fence is not None:
-                yield from self._hold(fence)
+            acquired = yield from self._acquire(random.choice(RECIPES))
+            if acquired is not None:
+                yield from self._hold(acquired.fence)
             if random.random() < 0.1:
                 self._cluster.faults["lease_abandoned"] += 1
                 return
             self._check_trust(lease)
             self._cluster.faults["lease_lost"] += not lease.is_valid
             lease.validity.is_ended = True
+            if acquired is not None and acquired.handoff is not None:
+                result = yield from self._commit(acquired.handoff)
+                self._cluster.faults["lock_handed_over"] += isinstance(result, ask.BatchResult) and bool(result)
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
 
     # --- leases ---
@@ -138,7 +141,7 @@ class Holder(CoordinatingClient):
     # --- locks ---
 
     def _acquire(self, recipe: Recipe) -> Script:
-        """Execute the steps of `recipe`, and return the fence; None if the attempt is given up."""
+        """Execute the steps of `recipe`, and return its result; None if the attempt is given up."""
         tokens = {key: token for key, (token, _) in self._slots.items()}
         steps = recipe.acquire(self._lease.id, b"", waits=self._random.random() < 0.9)
         result: Any = None
@@ -154,25 +157,30 @@ class Holder(CoordinatingClient):
                     shards = (self._ranges.shard_for_key(step.start),)
                 pages = yield from self._ask_each(dict.fromkeys(shards, Select(*step)))
                 positions = {shard: position_after(shard, page, initial=False) for shard, page in pages.items()}
-                items = dict(item for page in pages.values() for item in page.items)
-                result = items if len(pages) == len(shards) else None
-            else:
-                result = yield from (self._wait(step, positions) if isinstance(step, Wait) else self._write(step))
-            if result is None:
+                result = [*pages.values()]
+                if len(pages) < len(shards):
+                    break
+            elif isinstance(step, Wait):
+                result = yield from self._wait(step, positions)
+            elif (result := (yield from self._write(step))) is None:
                 break
         return None
 
     def _wait(self, span: Wait, positions: dict[Shard, Position]) -> Script:
-        """Poll until `span` has changed or a shard has split, and return True."""
+        """Poll until `span` has changed or a shard has split. Return the first change, if there is one."""
         feeds = {shard: Feed(span, position) for shard, position in positions.items()}
         while (yield from self._renew()) and not self._splits_of(feeds):
             pages = yield from self._ask_each({shard: feed.query(100) for shard, feed in feeds.items()})
-            if any(page is COMPACTED or feeds[shard].accept(page, {}) for shard, page in pages.items()):
-                break
-        return True
+            for shard, page in pages.items():
+                if page is COMPACTED:
+                    return None
+                if changes := feeds[shard].accept(page, {}):
+                    return changes[0]
+        return None
 
-    def _on_acquired(self, fence: ask.Condition, earlier_tokens: dict[bytes, int]) -> ask.Condition:
-        """Check that the token has risen, and that no other holder trusts the slot. Return `fence`."""
+    def _on_acquired(self, acquired: Acquired, earlier_tokens: dict[bytes, int]) -> Acquired:
+        """Check that the token has risen, and that no other holder trusts the slot. Return `acquired`."""
+        fence = acquired.fence
         token = fence.expect_version or 0
         if token <= earlier_tokens.get(fence.key, 0):
             raise InvariantBroken("tokens rise", f"{self.name} gets {fence} after {earlier_tokens[fence.key]}")
@@ -183,7 +191,7 @@ class Holder(CoordinatingClient):
             self._slots[fence.key] = token, self._lease
         self._cluster.faults["lock_acquired"] += 1
         self.successes += 1
-        return fence
+        return acquired
 
     def _hold(self, fence: ask.Condition) -> Script:
         """Write under the fence. After a stall, the holder writes without looking at its lease."""

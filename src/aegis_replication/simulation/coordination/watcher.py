@@ -116,8 +116,6 @@ class Watcher(CoordinatingClient):
         """Check that a page comes from the watch's history, and from a replica that is fresh."""
         if position.history_id != self._model(shard.id).history_id:
             raise InvariantBroken(_EXACT, f"{self.name} continues at {position} after a restore")
-        if self._cluster.faults["process_stalled"]:
-            return  # a turn that resumes with an old time may park a poll, which delays the watch by that one wait
         if page.header.revision < (least := self._revision_before(shard, called_ms - _AGE_MS_MAX)):
             raise InvariantBroken("a watcher catches up", f"{self.name} is answered by {page.header}, after {least}")
 

@@ -6,6 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._core.coordination.lease_clock import LeaseClock
+from aegis_replication._core.leases.recipes import Acquired, Recipe
 from aegis_replication._core.leases.validity import Validity
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.reads import Reads
@@ -77,6 +78,12 @@ def _poll_at_any_age(add: Any, reads: Reads, kind: int, body: bytes, *rest: Any)
     if kind == wire.READ and (query := bytes(wire.decode_read(body)[1])).startswith(_POLL_PREFIX):
         body = wire.encode_read(wire.ANY_AGE_MS, query)
     add(reads, kind, body, *rest)
+
+
+def _hand_over_unfenced(acquired: Any, *arguments: Any) -> Acquired:
+    """Remove the holder's fence from its handoff."""
+    fence, handoff = acquired(*arguments)
+    return Acquired(fence, handoff and replace(handoff, conditions=handoff.conditions[1:]))
 
 
 def _mutant(name: str, leaves_out: str, patch: Patch, *, needs_shards: bool = False) -> Mutant:
@@ -152,4 +159,14 @@ COORDINATION = (
         needs_shards=True,
     ),
     _mutant("polls_accept_any_age", "a stale replica answers polls", around(Reads, "add", _poll_at_any_age)),
+    _mutant(
+        "late_poll_stays_parked",
+        "a poll that a stalled replica has accepted by an old time stays parked",
+        instead(Reads, "confirm_late", lambda reads, queries: reads.confirm_by_round(queries)),
+    ),
+    _mutant(
+        "handoff_without_fence",
+        "a holder that has lost its lock still hands it over",
+        around(Recipe, "_acquired", _hand_over_unfenced),
+    ),
 )

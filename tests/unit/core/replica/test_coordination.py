@@ -162,6 +162,22 @@ def test_a_cut_off_leader_that_stays_in_office_answers_no_poll():
     assert not cluster.is_answered(cluster.poll(leader, wait_ms=0))
 
 
+def test_a_poll_accepted_by_an_old_time_needs_a_majority(cluster):
+    engine = cluster.engines[cluster.leader]
+    cluster.answer(cluster.poll(cluster.leader, wait_ms=0))  # makes the leader fresh
+    number = cluster.ask(
+        cluster.leader, wire.encode_read(1000, encode(co.Changes(b"a", b"b", 2, 0, 5000))), kind=wire.READ
+    )
+    effects = engine.take_effects()
+    assert cluster.replica(cluster.leader).watches.polls.parked
+
+    engine.release_leased(effects, effects.leased[0].until_ms)
+    assert not effects.replies
+    cluster.run()
+
+    assert cluster.page(number).changes == []
+
+
 def test_the_number_of_polls_is_limited(cluster, monkeypatch):
     monkeypatch.setattr("aegis_replication._core.coordination.polls.POLLS_MAX", 1)
     cluster.poll(cluster.leader)
