@@ -13,6 +13,7 @@ The description of a key-value machine is followed by those of its classes. Earl
 
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import lru_cache
 from typing import Any, Final, TypeAlias, Union
 from zlib import crc32
 
@@ -85,7 +86,7 @@ def describe_commands(machine: Machine) -> bytes:
     inner = getattr(machine, "inner", None)
     handlers: Iterable[type] = getattr(inner, "handlers", ())
     try:
-        commands = [_command(msgspec.inspect.type_info(kind)) for kind in handlers]
+        commands = [_command(kind) for kind in handlers]
     except (TypeError, RecursionError, AttributeError):
         return b""
     if not commands:
@@ -128,8 +129,10 @@ def minor_version(python: str) -> str:
     return ".".join(python.split(".")[:2])
 
 
-def _command(info: Any) -> Command:
-    """Describe one command from what msgspec says of its type."""
+@lru_cache(maxsize=1024)
+def _command(kind: type) -> Command:
+    """Describe the command with this message type. Cached, because every new replica asks and msgspec is slow here."""
+    info: Any = msgspec.inspect.type_info(kind)
     parameters = [Parameter(field.encode_name, form_of(field.type), field.required) for field in info.fields]
     return Command(info.cls.__name__, info.tag, tuple(parameters))
 
@@ -210,7 +213,7 @@ class MemberPrograms:
         handlers: Iterable[type] = getattr(getattr(machine, "inner", None), "handlers", ()) if self._own else ()
         self._own_program = Program(self._own) if self._own else None
         # The type of each own command, by its tag, and a decoder for all of them.
-        self._types = {msgspec.inspect.type_info(kind).tag: kind for kind in handlers}  # type: ignore[attr-defined]
+        self._types = {_command(kind).tag: kind for kind in handlers}
         self._decode: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*handlers, None)])
         # Whether callers may leave out a parameter. Callers of key-value commands, whose tags are numbers, send all.
         commands = self._own_program.commands.values() if self._own_program is not None else ()
