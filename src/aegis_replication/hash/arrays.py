@@ -1,18 +1,9 @@
 """Optional NumPy implementations of batch lookups. Their results are identical to those of single lookups."""
 
 from collections.abc import Sequence
+from functools import cache
 from importlib import import_module
 from typing import Any
-
-
-def _import_numpy() -> Any:
-    try:
-        return import_module("numpy")
-    except ImportError:
-        return None
-
-
-numpy: Any = _import_numpy()
 
 # Below this many keys, numpy's fixed costs outweigh its speed.
 BATCH_MIN = 128
@@ -22,8 +13,18 @@ BATCH_CHUNK = 8_192
 _JUMP_MULTIPLIER = 2862933555777941757
 
 
+@cache
+def load_numpy() -> Any:
+    """Return NumPy, or None if it isn't installed. The import is lazy, because it is slow and starts threads."""
+    try:
+        return import_module("numpy")
+    except ImportError:
+        return None
+
+
 def positions_array(digests: bytes) -> Any:
     """Convert concatenated 8-byte big-endian digests to an array of uint64."""
+    numpy = load_numpy()
     return numpy.frombuffer(digests, dtype=">u8").astype(numpy.uint64)
 
 
@@ -33,6 +34,7 @@ class RingArrays:
     __slots__ = ("_points", "_owners", "_table", "_is_mixed", "_shift")
 
     def __init__(self, points: Sequence[int], owners: Sequence[str], table: Sequence[str], shift: int) -> None:
+        numpy = load_numpy()
         self._points = numpy.array(points, dtype=numpy.uint64)
         # The first owner again, for positions beyond the last point.
         self._owners = numpy.array([*owners, owners[0]], dtype=object)
@@ -42,6 +44,7 @@ class RingArrays:
 
     def locate(self, positions: Any) -> list[str]:
         """Return the owner of each position in an array of uint64."""
+        numpy = load_numpy()
         slots = (positions >> self._shift).astype(numpy.intp)
         owners = self._table.take(slots)
         mixed = numpy.flatnonzero(self._is_mixed.take(slots))
@@ -53,6 +56,7 @@ class RingArrays:
 
 def jump_array(positions: Any, bucket_count: int) -> Any:
     """Return the jump hash buckets (int64) for an array of positions (uint64)."""
+    numpy = load_numpy()
     buckets = numpy.empty(len(positions), dtype=numpy.int64)
     for start in range(0, len(positions), BATCH_CHUNK):
         after = start + BATCH_CHUNK
@@ -62,6 +66,7 @@ def jump_array(positions: Any, bucket_count: int) -> Any:
 
 def _jump_chunk(positions: Any, bucket_count: int, buckets: Any) -> None:
     """Fill `buckets` with a vectorized jump loop. A position leaves the loop when it jumps past the last bucket."""
+    numpy = load_numpy()
     still = numpy.arange(len(positions))
     state = positions.copy()
     bucket = numpy.zeros(len(positions), dtype=numpy.float64)

@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication._base.arguments import whole_number
 from aegis_replication.errors import NotSupported
-from aegis_replication.hash.arrays import BATCH_MIN, jump_array, numpy, positions_array
+from aegis_replication.hash.arrays import BATCH_MIN, jump_array, load_numpy, positions_array
 from aegis_replication.hash.base import PlacementBase, Snapshot
 from aegis_replication.hash.checks import checked_count, checked_u64
 from aegis_replication.hash.functions import (
@@ -79,7 +79,7 @@ class JumpHash(PlacementBase[list[str]]):
 
     def _buckets(self, keys: list[Key], bucket_count: int) -> list[int]:
         digest_bytes = self._function.digest_bytes
-        if numpy is None or digest_bytes is None or len(keys) < BATCH_MIN:
+        if digest_bytes is None or len(keys) < BATCH_MIN or load_numpy() is None:
             return [jump(position, bucket_count) for position in map_keys(keys, self._digest)]
         buckets: list[int] = jump_array(positions_array(join_keys(keys, digest_bytes)), bucket_count).tolist()
         return buckets

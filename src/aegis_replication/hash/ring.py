@@ -8,7 +8,7 @@ from sys import getsizeof
 import msgspec
 
 from aegis_replication.errors import InvalidWeight
-from aegis_replication.hash.arrays import BATCH_CHUNK, BATCH_MIN, RingArrays, numpy, positions_array
+from aegis_replication.hash.arrays import BATCH_CHUNK, BATCH_MIN, RingArrays, load_numpy, positions_array
 from aegis_replication.hash.base import PlacementBase, Snapshot
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import (
@@ -131,7 +131,7 @@ class PointRing(PlacementBase[RingView]):
         """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         view, keys = self._view(), listed_keys(keys)
         digest_bytes = self._function.digest_bytes
-        if numpy is not None and digest_bytes is not None and len(keys) >= BATCH_MIN:
+        if digest_bytes is not None and len(keys) >= BATCH_MIN and load_numpy() is not None:
             return view.locate_batch(keys, digest_bytes)
         table, shift, locate = view.table, view.shift, view.locate
         return [table[position >> shift] or locate(position) for position in map_keys(keys, self._digest)]

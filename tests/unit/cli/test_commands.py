@@ -315,6 +315,12 @@ def test_help_loads_no_command():
         assert f"aegis_replication.{heavy}" not in loaded
 
 
+def test_nodes_and_clients_do_not_import_numpy():
+    program = "import sys, aegis_replication.cli.node, aegis_replication.cli.kv; sys.exit('numpy' in sys.modules)"
+
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
 def test_completion_scripts_are_accepted_by_their_shell(aegis, tmp_path: Path):
     script = tmp_path / "aegis.bash"
     script.write_text(aegis("completion", "bash").out)

@@ -473,8 +473,8 @@ def test_without_numpy_the_answers_are_the_same(monkeypatch: pytest.MonkeyPatch)
     ring, jump = HashRing(nodes=[f"n{index}" for index in range(20)]), JumpHash(1_000)
     whatever_is_here = ring.get_many(KEYS), jump.get_many(KEYS), jump.bucket_many(KEYS)
 
-    monkeypatch.setattr("aegis_replication.hash.ring.numpy", None)
-    monkeypatch.setattr("aegis_replication.hash.jump.numpy", None)
+    monkeypatch.setattr("aegis_replication.hash.ring.load_numpy", lambda: None)
+    monkeypatch.setattr("aegis_replication.hash.jump.load_numpy", lambda: None)
 
     assert (ring.get_many(KEYS), jump.get_many(KEYS), jump.bucket_many(KEYS)) == whatever_is_here
     assert ring.get_many(KEYS) == [ring.get_node(key) for key in KEYS]
