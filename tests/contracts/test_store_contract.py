@@ -52,7 +52,11 @@ def within(model, start, end):
 def write_randomly(store, model, random):
     """Apply one write to the store and to a dict, and compare the results."""
     key, chance = random.choice(KEYS), random.random()
-    if chance < 0.6:
+    if chance < 0.1:
+        items = [(random.choice(KEYS), (random.randbytes(2), random.getrandbits(63))) for _ in range(4)]
+        store.put_all(items)
+        model.update(items)
+    elif chance < 0.6:
         item = (random.randbytes(random.randrange(4)), random.getrandbits(63))
         assert store.put(key, item) == model.get(key)
         model[key] = item

@@ -23,6 +23,15 @@ def test_a_logged_lift_decides_the_next_version():
     assert shard_machine().apply(entry) == [None, 1_800_000_000_000_001]
 
 
+def test_a_logged_split_with_totals_keeps_its_keys_in_delimited_pieces():
+    machine = shard_machine()
+    golden = json.loads(Path(__file__).with_name("counted-split-3.json").read_text(encoding="utf-8"))
+
+    machine.apply(make_entry(2, 1, 1, Kind.COMMANDS, bytes.fromhex(golden["put and split"]), count=2, format=3))
+
+    assert [piece.hex() for piece in machine.freeze()] == golden["shard"]
+
+
 def test_split_off_keys_keep_what_their_shard_inherits():
     parent, child = shard_machine(), shard_machine()
 

@@ -5,7 +5,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._core.replica.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest
+from aegis_replication._core.replica.effects import DropSnapshots, FreeMemory, ReadChunk, SaveSnapshot, SnapshotRequest
 from aegis_replication._core.replica.events import SnapshotFailed, SnapshotSaved, SnapshotsDropped
 from aegis_replication.errors import StorageError
 from aegis_replication.simulation.snapshot_chunks import read_chunk, store_chunk
@@ -43,6 +43,9 @@ class SnapshotSaving:
             self._create_file(request)
         elif isinstance(request, DropSnapshots):
             self._drop(request.group)
+        elif isinstance(request, FreeMemory):
+            for _ in request.steps:
+                pass
         elif isinstance(request, ReadChunk):
             read = read_chunk(host.sendable(request.group), request)
             host.disk.faults["rot_sent_snapshot"] += read.is_damaged

@@ -4,7 +4,7 @@ A plain dict blocks in two ways, each for longer than an election timeout at a f
 once when it grows, and the garbage collector visits all of them in each full collection.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 from zlib import crc32
 
@@ -13,6 +13,7 @@ _Value = TypeVar("_Value")
 
 _UNSEGMENTED_KEYS_MAX: Final = 8192
 _SEGMENT_MASK: Final = 255
+_FREED_PER_STEP: Final = 4096
 
 
 def _find_untrack() -> Callable[[object], None]:
@@ -89,6 +90,16 @@ class LargeDict(Generic[_Value]):
         self._values[position] = None
         self._free.append(position)
         return value
+
+    def free(self) -> Iterator[None]:
+        """Release the memory in steps. The dict must not be used afterwards."""
+        for values in (self._values, self._free):
+            while values:
+                del values[-_FREED_PER_STEP:]
+                yield
+        while self._segments:
+            self._segments.pop()
+            yield
 
     def _spread(self) -> None:
         """Distribute the keys of the only segment over all segments."""

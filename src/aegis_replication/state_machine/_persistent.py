@@ -26,6 +26,13 @@ MessagePack never uses this byte. The only piece that isn't MessagePack, the tok
 """
 
 
+class Totals(msgspec.Struct, frozen=True, array_like=True):
+    """The number of some rows, and their size as pieces count it."""
+
+    keys: int
+    size_bytes: int
+
+
 class Layers(msgspec.Struct, frozen=True, array_like=True):
     """The read-only tables that a store has inherited from splits, and the token range [low, high) that it owns."""
 
@@ -44,8 +51,8 @@ class Reference(msgspec.Struct, frozen=True, array_like=True):
     keys: int
     size_bytes: int
     piece_bytes: int
-    # Only for rows that were split off: their first token, and how many pieces they fill. Rows with lower tokens count
-    # for the piece boundaries, and are then left out.
+    # Only for rows that were split off: their first token, and how many pieces they fill (0 if unknown). Rows with
+    # lower tokens count for the piece boundaries, and are then left out.
     at: bytes = b""
     pieces: int = 0
 
@@ -88,10 +95,19 @@ class PersistentStore(ABC):
         """Replace all items by those of `reference`, in steps. The work depends only on the writes made since."""
 
     @abstractmethod
-    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool) -> Steps:
+    def count_from(self, at: bytes, *, is_hashed: bool) -> Iterator[Totals | None]:
+        """Count the rows from the token `at` on while writes continue.
+
+        The iterator yields None after each step, and from then on the current totals. It ends if the contents of the
+        store are replaced, or another count begins.
+        """
+
+    @abstractmethod
+    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: Totals | None = None) -> Steps:
         """Remove the keys from the token `at` on without copying them, and return a Reference to them.
 
-        No key with such a token may be written to this store afterwards.
+        If `totals` of these rows are given, no row is read, and the reference has no number of pieces. No key with such
+        a token may be written to this store afterwards.
         """
 
     @abstractmethod

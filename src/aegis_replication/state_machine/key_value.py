@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 from types import GeneratorType
-from typing import Any, Final, TypeAlias, get_args
+from typing import Any, Final, TypeAlias, TypeGuard, get_args
 
 import msgspec
 import xxhash
@@ -91,6 +91,8 @@ FORMAT_TRACKED: Final = 5
 PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
 
+_BULK_PUTS: Final = 128
+"""A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
 _ENCODER = msgspec.msgpack.Encoder()
 _QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Txn)
@@ -412,10 +414,21 @@ class KeyValueMachine:
         for position, condition in enumerate(command.conditions):
             if not self._holds(condition):
                 return BatchResult(False, (), position)
+        if self.tracked is None and self._observer is None and not is_trial and _are_many_puts(command.operations):
+            return (yield from self._put_all(command.operations))
         results, failure = yield from self._transact(command.operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))
         return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
+
+    def _put_all(self, puts: Sequence[Put]) -> Steps:
+        """Apply a batch of puts without a write set. This is a faster equivalent of `_transact` for bulk loads."""
+        self._revision = version = self._revision + 1
+        for first in range(0, len(puts), _BULK_PUTS):
+            items = [(put.key, (put.value, version)) for put in puts[first : first + _BULK_PUTS]]
+            self.store.put_all(items)
+            yield len(items)
+        return BatchResult(True, (version,) * len(puts))
 
     def _transact(
         self,
@@ -602,6 +615,11 @@ def key_value_of(machine: Machine) -> KeyValueMachine | None:
 def make_history_id(*sources: int | str) -> int:
     """Return a positive 63-bit hash of the values that distinguish a history from all others."""
     return xxhash.xxh3_64_intdigest(_ENCODER.encode(sources)) >> 1 or 1
+
+
+def _are_many_puts(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
+    """Return whether `operations` fill a step and are all of the type Put."""
+    return len(operations) >= _BULK_PUTS and set(map(type, operations)) == {Put}
 
 
 def _returning(result: Any, steps: Steps) -> Steps:

@@ -58,6 +58,11 @@ class MemoryStore:
             self._keys.add(key)
         return previous
 
+    def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
+        """Call `put` for each key and its item."""
+        for key, item in items:
+            self.put(key, item)
+
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
         if self._frozen.alive:
@@ -94,3 +99,19 @@ class MemoryStore:
                 raise ProtocolError("not a key-value snapshot: a key occurs twice")
             yield
         self._install(items, keys)
+
+    def free_when_replaced(self) -> Iterator[None]:
+        """Return steps that free the current contents after `restore` has replaced them.
+
+        Until the steps run, they keep these contents alive. Freeing millions of keys at once would delay heartbeats.
+        """
+        items, keys, frozen = self._items, self._keys, self._frozen
+
+        def steps() -> Iterator[None]:
+            """Free the contents, unless the store or a snapshot still uses them."""
+            if items is not self._items and not frozen.alive:
+                yield from items.free()
+                while keys.take(b"", None, len(keys)):
+                    yield
+
+        return steps()

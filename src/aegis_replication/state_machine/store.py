@@ -46,6 +46,9 @@ class OrderedStore(Protocol):
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
 
+    def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
+        """Call `put` for each key and its item, which must have the short form."""
+
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
 

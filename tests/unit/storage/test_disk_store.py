@@ -7,13 +7,14 @@ import pytest
 from aegis_replication._core.replica.checkpoints import install_store
 from aegis_replication._core.sharding import shard_machine as shard_module
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._core.sharding.shard_machine import CountedSplit, Split
 from aegis_replication.errors import CorruptRecord
+from aegis_replication.log import FORMAT_COORDINATION, Kind, make_entry
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._persistent import reference_in
 from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.commands import Put
+from aegis_replication.state_machine.commands import Batch, Put
 from aegis_replication.storage._state.disk_store import DiskStore
 from aegis_replication.storage._state.table_space import TableSpace
 
@@ -195,6 +196,60 @@ def test_both_stores_give_the_same_pieces_through_repeated_splits(strategy, monk
         assert len(checkpoint) <= 7
         assert [piece for each in checkpoint for piece in lab.space.expand(each)] == list(in_memory.freeze())
         assert (list(on_disk.freeze()), on_disk.digest()) == (list(in_memory.freeze()), in_memory.digest())
+
+
+def test_a_count_for_a_split_follows_later_writes():
+    for strategy in "range", "hash":
+        store, random = filled(Lab().store()), Random(0)
+        counting = store.count_from(b"\x80", is_hashed=strategy == "hash")
+
+        for _ in KEYS:
+            next(counting)
+            store.put(random.randbytes(1), (bytes(random.randrange(9)), 2))
+            store.put_all([(random.randbytes(1), (b"bulk", 3))])
+            store.delete(random.choice(KEYS))
+        totals = next(counting)
+
+        moved = finish(store.split_off(b"\x80", 100, is_hashed=strategy == "hash"))
+        assert (totals.keys, totals.size_bytes) == (moved.keys, moved.size_bytes)
+        assert list(counting) == []
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_a_split_with_totals_reads_no_row_and_gives_the_same_pieces_in_both_stores(strategy, monkeypatch):
+    monkeypatch.setattr(shard_module, "_PIECE_BYTES", 50)
+    lab, on_disk, in_memory, restored = Lab(), shard_machine(), shard_machine(), shard_machine()
+    store = install_store(on_disk, 1, lab.store)
+    for machine in on_disk, in_memory:
+        machine.inner.begin(make_entry(1, 1, 1, Kind.COMMANDS, b"", format=FORMAT_COORDINATION))
+        for key in KEYS:
+            machine.inner.handlers[Put](Put(key, key))
+    totals = next(filter(None, store.count_from(b"\x80", is_hashed=strategy == "hash")))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lab.engine, "scan", None)
+        for machine in on_disk, in_memory:
+            finish(machine.inner.handlers[CountedSplit](CountedSplit(strategy, b"\x80", totals)))
+    on_disk.restore(list(store.checkpoint(on_disk.freeze)))
+    restored.restore(on_disk.freeze())
+
+    assert list(on_disk.freeze()) == list(in_memory.freeze()) == list(restored.freeze())
+    assert restored.inner.split_off == in_memory.inner.split_off
+
+
+def test_a_bulk_load_equals_the_same_batches_with_a_write_set_and_can_be_undone():
+    lab, bulk, observed = Lab(), shard_machine(), shard_machine()
+    store, random = install_store(bulk, 1, lab.store), Random(0)
+    observed.inner.observe(lambda version, changes: None)
+
+    for _ in range(3):
+        before, reference = dict(store.items()), lab.checkpoint(store)
+        batch = Batch(tuple(Put(b"%d" % random.randrange(500), random.randbytes(3)) for _ in range(200)))
+        assert finish(bulk.inner._batch(batch)) == finish(observed.inner._batch(batch))
+
+    assert list(bulk.freeze()) == list(observed.freeze())
+    assert_holds(store, dict(observed.inner.store.items()))
+    assert_holds(lab.store(1, reference), before)
 
 
 def test_the_previous_rows_are_served_until_a_snapshot_is_installed_completely():

@@ -43,6 +43,8 @@ def test_a_flipped_bit_fails_scans_and_reads_until_the_engine_is_reset(path, rev
             list(engine.scan(b"", b"9", reverse=reverse))
         with pytest.raises(CorruptRecord, match="checksum"):
             engine.get(ROWS[100][0])
+        with pytest.raises(CorruptRecord, match="checksum"):
+            engine.get_all([ROWS[0][0], ROWS[100][0]])
         engine.reset()
 
         assert engine.write(ROWS[:1])

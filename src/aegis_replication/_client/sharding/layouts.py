@@ -35,8 +35,9 @@ from aegis_replication.state_machine.commands import (
 )
 from aegis_replication.state_machine.message import Footprint, Message
 
-_PAUSE_SECONDS: Final = 0.02  # between two requests for the routes after a split; it doubles up to the next bound
+_PAUSE_SECONDS: Final = 0.01  # between two requests for the routes after a split; it grows up to the next bound
 _PAUSE_SECONDS_MAX: Final = 0.2
+_PAUSE_GROWTH: Final = 1.25
 _PIECES: Final = Condition | Operation
 
 
@@ -156,7 +157,7 @@ class Layouts:
                 )
             await asyncio.sleep(pause)
             await self._routes.fetch(name, seconds_until(deadline))
-            pause = min(max(2 * pause, _PAUSE_SECONDS), _PAUSE_SECONDS_MAX)
+            pause = min(max(_PAUSE_GROWTH * pause, _PAUSE_SECONDS), _PAUSE_SECONDS_MAX)
         return layout
 
     async def _wait_shown_in_parts(self, shard: Shard, name: str, deadline: float) -> None:

@@ -316,6 +316,10 @@ class Leader(Role):
             self._send_timeout_now(self.leadership_transfer)
         return None
 
+    def announce_commit(self) -> None:
+        """Send a heartbeat with the next output, so that followers learn the commit index without delay."""
+        self._is_heartbeat_due = True
+
     def _take_member_step(self) -> Transition | None:
         """Append the configuration that is due by itself, or stop leading if this node is no voter any more."""
         self._is_member_step_due = False

@@ -158,6 +158,11 @@ class Raft(ReplicaView):
         if isinstance(self._role, Follower) and self._state.leader is None:
             self._role.deadline_ms = min(self._role.deadline_ms, self._state.now_ms + delay_ms)
 
+    def announce_commit(self) -> None:
+        """If this replica leads, tell the followers the commit index now rather than with the next heartbeat."""
+        if isinstance(self._role, Leader):
+            self._role.announce_commit()
+
     # --- input: proposals and reads ---
 
     def propose(self, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0) -> Entry:

@@ -39,6 +39,9 @@ _STEP_MS: Final = 15.0
 _BURST_STEPS: Final = 4
 """A node digests one turn's amount in each _STEP_MS, which takes about 3 ms. An idle node may run ahead by a burst."""
 
+DISK_STEP_COST: Final = 8
+"""A step counts this many times on the disk store, whose digest may take minutes and must not slow writes meanwhile."""
+
 NAMED_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
 
@@ -58,7 +61,7 @@ class DigestPace:
         return start_ms
 
     def refund(self, fraction: float) -> None:
-        """Give back the `fraction` of a step that was not used."""
+        """Give back the `fraction` of a step that was not used. A negative fraction charges more."""
         self._free_ms -= fraction * _STEP_MS
 
 
@@ -78,6 +81,7 @@ class StateComparison:
         "_pieces",
         "_raft",
         "_rested_ms",
+        "_step_cost",
         "_summed",
         "advance_ms",
         "compared",
@@ -86,9 +90,9 @@ class StateComparison:
         "wanted",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, every_ms: float, pace: DigestPace) -> None:
+    def __init__(self, raft: Raft, machine: Machine, every_ms: float, pace: DigestPace, step_cost: int = 1) -> None:
         # When the next step of the digest may run; infinite unless the digest waits for a reserved step.
-        self._pace, self.resume_ms = pace, inf
+        self._pace, self._step_cost, self.resume_ms = pace, step_cost, inf
         # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
         self._rested_ms = -inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
@@ -189,8 +193,8 @@ class StateComparison:
             count, size = count + 1, size + len(piece)
             if size >= TURN_BYTES:
                 break
-        self._pace.refund(max(0.0, 1.0 - max(count / TURN_PIECES, size / TURN_BYTES)))
-        self._rested_ms = now_ms + SHARE * (now_ms - self._began_ms)
+        self._pace.refund(1.0 - self._step_cost * min(max(count / TURN_PIECES, size / TURN_BYTES), 1.0))
+        self._rested_ms = now_ms + SHARE * (now_ms - self._began_ms) / self._step_cost
         if not count:
             self.compared = self.wanted
             self._answer(self._summed.digest(), now_ms, effects)
@@ -215,7 +219,7 @@ class StateComparison:
         elif self._current is not None and self._current.index == index:
             self._current.answers[asker] = digest
             took_ms = now_ms - self._began_ms if digest else 0.0
-            self._current.pause_ms = max(self._every_ms, SHARE * took_ms)
+            self._current.pause_ms = max(self._every_ms, SHARE * took_ms / self._step_cost)
             self._current.until_ms = now_ms + PATIENCE * max(self._every_ms, took_ms)
 
     # --- the leader's part ---

@@ -61,7 +61,14 @@ class DropSnapshots(msgspec.Struct, frozen=True, gc=False):
     cleanup: Iterable[None] = ()  # steps that free the group's memory, which the host may run between turns
 
 
-SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots
+class FreeMemory(msgspec.Struct, frozen=True, gc=False):
+    """Run steps between turns that free the state which a snapshot has replaced. There is no answer."""
+
+    group: GroupId
+    steps: Iterable[None]
+
+
+SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory
 """What the engine asks of its host about snapshots. The answer is an event."""
 
 

@@ -18,7 +18,7 @@ from aegis_replication._core.replica.administration import Administration
 from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.comparison import DigestPace, StateComparison
+from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestPace, StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.lifting import lift_revision
@@ -158,7 +158,8 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits, self.waits, self.watches)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
-        self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace)
+        step_cost = 1 if self.store is None else DISK_STEP_COST
+        self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace, step_cost)
         self.snapshots = (
             Snapshots(group, self.raft, spec.recovered)
             if self.store is None

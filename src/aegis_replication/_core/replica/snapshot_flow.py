@@ -7,7 +7,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.checkpoints import Checkpoints
 from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.effects import Effects, StoreChunk
+from aegis_replication._core.replica.effects import Effects, FreeMemory, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
 from aegis_replication._core.replica.restoring import Restoring
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending
@@ -199,6 +199,8 @@ class SnapshotFlow:
         self.restoring = None
         if restoring.installed is not None:
             effects.news.append(restoring.installed)
+        if restoring.cleanup is not None:
+            effects.snapshot_requests.append(FreeMemory(self._raft.group, restoring.cleanup))
 
     def lose_state(self, damage: CorruptRecord) -> None:
         """Wait for a leader's snapshot, as the state on this disk is damaged. Raises `damage` if none can come."""

@@ -29,7 +29,7 @@ class ReplicaLimits(msgspec.Struct, frozen=True):
 
     def on_disk(self) -> "ReplicaLimits":
         """Return the limits for a replica with the disk store, whose writes take several times as long."""
-        return msgspec.structs.replace(self, apply_commands=min(self.apply_commands, 500))
+        return msgspec.structs.replace(self, apply_commands=min(self.apply_commands, 250))
 
 
 class GroupSpec(msgspec.Struct):

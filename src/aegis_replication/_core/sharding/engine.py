@@ -28,6 +28,7 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.backups import ShardBackups
 from aegis_replication._core.sharding.batching import Batching
+from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.freeing import Freeing
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
@@ -54,6 +55,7 @@ class ShardedEngine(ReplicationEngine):
     """
 
     __slots__ = (
+        "_applied_splits",
         "_closed",
         "_empty_spec",
         "_batching",
@@ -109,6 +111,7 @@ class ShardedEngine(ReplicationEngine):
         self._batching = Batching()
         self._disk_space = DiskSpaceChanged(None)
         self._is_leaving = False
+        self._applied_splits = 0  # in the catalog that was applied last, which may not be saved yet
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
 
@@ -162,10 +165,14 @@ class ShardedEngine(ReplicationEngine):
             if type(replica) is ShardReplica:
                 if replica.has_split:  # a period begins, to report it and to bootstrap the new shard if that is known
                     replica.has_split, self._next_period_ms = False, self.now_ms
+                    self._announce_commit(replica)
                 if replica.has_new_members:
                     self._reconcile(replica)
                     is_report_due = is_report_due or replica.raft.is_leader
         if CATALOG_GROUP in collected:
+            if self._applied_splits != (splits := catalog_of(self.home.machine).splits):
+                self._applied_splits = splits
+                self._announce_commit(self.home)
             if is_revised := self._saved.advance(effects):
                 self._requests.set_catalog(self.catalog)
                 self._update_settings()
@@ -179,6 +186,12 @@ class ShardedEngine(ReplicationEngine):
             self._send_report(effects)
         if (is_report_due or CATALOG_GROUP in collected) and self.manager.advance(effects):
             self._replica(CATALOG_GROUP)
+
+    def _announce_commit(self, replica: Replica) -> None:
+        """Have the followers of `replica` apply a step of a split at once, because writes wait for them."""
+        if replica.raft.is_leader:
+            replica.raft.announce_commit()
+            self._replica(replica.group)
 
     def _update_settings(self) -> None:
         """Give the shards the budgets and timeouts that suit their number in the present catalog."""
@@ -206,6 +219,8 @@ class ShardedEngine(ReplicationEngine):
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
+                if placement.split is not None:
+                    replica.prepare_for_split()
                 parent = self.replicas.get(placement.parent)
                 if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
                     replica.inherit(parent.state.split_off, effects)

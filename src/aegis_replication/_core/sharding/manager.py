@@ -69,7 +69,9 @@ class Manager:
         before = self._node_reports.reports.get(node)
         self._node_reports.add(node, report)
         is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
-        if is_moving or before is None or before.revision != report.revision:
+        if splits.has_unnoted_split(self._catalog, report):  # writes to that shard wait for the next revision
+            self._due_ms = home.now_ms
+        elif is_moving or before is None or before.revision != report.revision:
             self._due_ms = min(self._due_ms, home.now_ms + home.raft.config.heartbeat_interval_ms / 2)
 
     def on_request(self, request: ManagementRequest, caller: Caller, effects: Effects) -> None:

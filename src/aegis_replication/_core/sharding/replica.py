@@ -23,6 +23,7 @@ from aegis_replication.shard.reports import ReplicaReport
 from aegis_replication.state_machine.commands import encode_command
 
 _SPLITS: Final = "the shard is splitting: send again"
+_UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 
 
 class ShardReplica(Replica):
@@ -183,6 +184,11 @@ class ShardReplica(Replica):
         if state.split_off is None and self._split_off is not None:
             self._released_at = self.applied
         self._split_off = state.split_off
+
+    def prepare_for_split(self) -> None:
+        """Flush the disk store now, so that little is left to flush while writes wait for the new shard."""
+        if self.store is not None and self.snapshots.applied_bytes > _UNFLUSHED_BYTES_MAX:
+            self.store.needs_checkpoint = True
 
     def _send_back_commands(self, effects: Effects) -> None:
         """Refuse the commands that are in no entry yet, and all requests that wait for locks."""

@@ -5,7 +5,7 @@ Sessions and the records of commits aren't handed on: the shard that got a write
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +18,7 @@ from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine._instances.snapshots import Cut
 from aegis_replication.state_machine._instances.state import is_head
-from aegis_replication.state_machine._persistent import PersistentStore, reference_in
+from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import DeleteRange
@@ -32,6 +32,8 @@ WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was
 
 _FORMAT_WITH_GENERATION: Final = 3
 _FORMAT_WITH_INHERITANCE: Final = 4
+_FORMAT_DELIMITED: Final = 6  # as format 4, but a head of format 3 follows the pieces, whose number isn't given
+_FORMATS: Final = (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE, _FORMAT_DELIMITED)
 _PIECE_BYTES: Final = 128 * 1024
 """The size of the pieces that are split off. Replicated state depends on it: never change it."""
 
@@ -58,6 +60,19 @@ class Split(Message, frozen=True, tag=13):
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
         raise _leader_only(self)
+
+
+class CountedSplit(Split, frozen=True, tag=27):
+    """A Split with the totals of the rows that move, so that a disk store reads none of them while writes wait.
+
+    The totals must be those of the state immediately before this command. It needs the format FORMAT_COORDINATION.
+    """
+
+    totals: Totals
+
+    result = bool
+    footprint = Split.footprint
+    validate = Split.validate
 
 
 class Release(Message, frozen=True, tag=14):
@@ -102,6 +117,7 @@ class SplitOff(msgspec.Struct, frozen=True):
     # For the new shard's first configuration, which must be the same on every node.
     entry_format: int = FORMAT_LOWEST
     needs_lift: bool = False
+    is_delimited: bool = False  # after a CountedSplit, a disk store doesn't know how many pieces its rows fill
 
     def freeze(self) -> list[bytes]:
         """Return the pieces with which the parent's snapshot begins."""
@@ -109,6 +125,8 @@ class SplitOff(msgspec.Struct, frozen=True):
         if self.entry_format < FORMAT_COORDINATION:
             return [_head(self.generation, count), self.at, *self.pieces]
         inheritance = _encode((self.at, self.entry_format, self.needs_lift))
+        if self.is_delimited:
+            return [_head(self.generation, 0, _FORMAT_DELIMITED), inheritance, *self.pieces, _head(self.generation, 0)]
         return [_head(self.generation, count, _FORMAT_WITH_INHERITANCE), inheritance, *self.pieces]
 
     def first_snapshot(self) -> Iterator[bytes]:
@@ -131,7 +149,8 @@ class ShardState(Participant):
         self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.generation = 1
         self.split_off: SplitOff | None = None
-        self._handlers.update({Split: self._split, Release: self._release, Outdated: lambda command: WAS_SPLIT})
+        self._handlers.update(dict.fromkeys((Split, CountedSplit), self._split))
+        self._handlers.update({Release: self._release, Outdated: lambda command: WAS_SPLIT})
 
     def begin(self, entry: Entry) -> None:
         """Note the time and the format of the entry whose commands come next."""
@@ -168,20 +187,22 @@ class ShardState(Participant):
         if self.intents.prepared:
             return False
         revision, count = self._revision, len(self)
+        is_hashed, totals = command.strategy == "hash", command.totals if isinstance(command, CountedSplit) else None
         if isinstance(self.store, PersistentStore):
-            moved = yield from self.store.split_off(command.at, _PIECE_BYTES, is_hashed=command.strategy == "hash")
+            moved = yield from self.store.split_off(command.at, _PIECE_BYTES, is_hashed=is_hashed, totals=totals)
             pieces = [moved.encode()] if moved.keys else []
         else:
-            pieces = yield from (self._take_range if command.strategy == "range" else self._take_hashed)(command.at)
+            pieces = yield from (self._take_hashed if is_hashed else self._take_range)(command.at)
         self._revision = revision
         tracked = yield from self._take_tracked(command)
-        cut = Cut(command.at, command.strategy == "hash", lambda key: token_of(command.strategy, key) >= command.at)
+        cut = Cut(command.at, is_hashed, lambda key: token_of(command.strategy, key) >= command.at)
         instances = yield from self.instances.split_off(cut)
         self.generation += 1
         head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
         inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
-        self.split_off = SplitOff(command.at, self.generation, (*instances, head, *tracked, *pieces), inherited)
+        snapshot = (*instances, head, *tracked, *pieces)
+        self.split_off = SplitOff(command.at, self.generation, snapshot, inherited, is_delimited=totals is not None)
         return True
 
     def _take_range(self, at: bytes) -> Steps:
@@ -253,9 +274,14 @@ class ShardState(Participant):
         stream = iter(pieces)
         first = next(stream, b"")
         kind, format_version, generation, count = _HEAD.decode(first)
-        if kind != self.kind or format_version not in (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE):
-            stream, generation, count = chain([first], stream), 1, 0
+        if kind != self.kind or format_version not in _FORMATS:
+            stream, format_version, generation, count = chain([first], stream), 0, 1, 0
         kept: list[bytes] = []
+        if format_version == _FORMAT_DELIMITED:
+            end = _head(generation, 0)
+            for delimited in takewhile(lambda piece: piece != end, stream):
+                kept.append(bytes(delimited))
+                yield
         while count > 0 and (piece := next(stream, None)) is not None:
             count -= _pieces_in(piece)
             kept.append(bytes(piece))
@@ -284,7 +310,7 @@ def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -
     if format_version == _FORMAT_WITH_GENERATION:
         return SplitOff(pieces[0], generation, tuple(pieces[1:]))
     at, entry_format, needs_lift = _INHERITANCE.decode(pieces[0])
-    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift)
+    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift, format_version == _FORMAT_DELIMITED)
 
 
 def _head(generation: int, pieces: int, format_version: int = _FORMAT_WITH_GENERATION) -> bytes:

@@ -6,11 +6,11 @@ from typing import Final
 from aegis_replication._core.sharding.shard_machine import ShardState
 from aegis_replication.shard.map import Strategy, split_token
 
-_TURN_KEYS: Final = 4_000
+_TURN_KEYS: Final = 1_000
 
 
 class Sizing:
-    """One pass over a shard's keys, a few thousand per turn. Writes continue, so the results are estimates."""
+    """One pass over a shard's keys, about a thousand per step. Writes continue, so the results are estimates."""
 
     __slots__ = ("_runs", "_strategy", "_weights", "is_done", "middle", "order", "size_bytes", "smaller_bytes")
 

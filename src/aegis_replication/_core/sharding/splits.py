@@ -14,6 +14,7 @@ from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, SplitOrder
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
+from aegis_replication.shard.reports import Report
 
 SPLITS_AT_ONCE: Final = 2
 """How many shards split for their size at the same time."""
@@ -31,6 +32,14 @@ def note_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
             if placement.split is not None and told.failed_order == placement.split.number:
                 placements[shard] = replace(placement, split=None)
     return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
+
+
+def has_unnoted_split(catalog: Catalog, report: Report) -> bool:
+    """Return whether a node reports a split that the catalog lacks."""
+    return any(
+        shard in catalog.placements and told.generation > catalog.placements[shard].shard.generation
+        for shard, told in report.replicas.items()
+    )
 
 
 def order_oversized(catalog: Catalog, node_reports: NodeReports) -> Catalog:

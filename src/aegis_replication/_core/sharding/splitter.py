@@ -1,13 +1,16 @@
 """A shard leader's steps in a split: measure the shard, split it on request, and release the split-off keys."""
 
+from collections.abc import Iterator
 from typing import Final
 
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
-from aegis_replication._core.sharding.shard_machine import Release, ShardState, Split
+from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.shard.catalog import Catalog, SplitOrder
+from aegis_replication.state_machine._persistent import Totals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 _REMEASURE_SHARE: Final = 8
@@ -17,13 +20,15 @@ _REMEASURE_SHARE: Final = 8
 class Splitter:
     """The work on splits during one term and generation. The next one begins from the catalog and the state."""
 
-    __slots__ = ("_counted", "_replica", "_state", "_sizing", "_written_bytes", "is_draining", "term")
+    __slots__ = ("_count", "_counted", "_replica", "_state", "_sizing", "_written_bytes", "is_draining", "term")
 
     def __init__(self, replica: Replica, state: ShardState) -> None:
         self._replica, self._state, self.term = replica, state, replica.raft.term
         self._sizing: Sizing | None = None
         # By how much the shard may have grown since the last sizing began, up to the entry `_counted`.
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
+        # The token of the next split, and the running count of the rows that it moves.
+        self._count: tuple[bytes, Iterator[Totals | None]] | None = None
         # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
         self.is_draining = False
 
@@ -56,13 +61,40 @@ class Splitter:
             or replica.full
             or not (placement.is_settled and reconciliation.has_converged(replica.raft, placement))
         ):
+            self._count = None
             return False
         at = order.at or (self._sizing.middle if self._sizing else None)
         if at is None:
             return False
+        split = self._prepare(Split(catalog.sharding.strategy, at))
+        if split is None:
+            return True
         # If a lock is stuck, draining would block other transactions for as long as its primary shard is down.
         self.is_draining = replica.waits is not None and replica.waits.oldest_lock()[1] < STUCK_MS
-        return not state.intents.prepared and self._propose(Split(catalog.sharding.strategy, at))
+        if state.intents.prepared:
+            return False
+        if isinstance(split, CountedSplit) and replica.applied < replica.raft.log.last_index:
+            replica.commands.held_until = replica.raft.log.last_index  # the totals must include all earlier entries
+            return False
+        return self._propose(split)
+
+    def _prepare(self, split: Split) -> Split | None:
+        """Return `split`, with the current totals if the group can use them. Return None after a step of counting."""
+        replica, configuration = self._replica, self._replica.raft.configuration
+        if (
+            replica.store is None
+            or configuration.format < FORMAT_COORDINATION
+            or not replica.programs.is_known_to(configuration.members - {replica.node}, CountedSplit)
+        ):
+            self._count = None
+            return split
+        if self._count is None or self._count[0] != split.at:
+            self._count = split.at, replica.store.count_from(split.at, is_hashed=split.strategy == "hash")
+        try:
+            totals = next(self._count[1])
+        except StopIteration:
+            self._count = totals = None
+        return None if totals is None else CountedSplit(split.strategy, split.at, totals)
 
     def _measure(self, order: SplitOrder | None, catalog: Catalog) -> bool:
         """Measure more keys if a split point is needed or the shard may be too large. Return whether any work ran."""

@@ -13,7 +13,14 @@ from typing import Any, ClassVar, Final, TypeVar
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._base.lifecycle import in_executor
-from aegis_replication._core.replica.effects import DropSnapshots, ReadChunk, SaveSnapshot, SnapshotRequest, StoreChunk
+from aegis_replication._core.replica.effects import (
+    DropSnapshots,
+    FreeMemory,
+    ReadChunk,
+    SaveSnapshot,
+    SnapshotRequest,
+    StoreChunk,
+)
 from aegis_replication._core.replica.events import (
     ChunkRead,
     ChunkStored,
@@ -140,6 +147,10 @@ class SnapshotWork:
                 self._notifications.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
             self._answer(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
 
+    def _begin_to_free(self, request: FreeMemory) -> None:
+        """Begin to free the state that a leader's snapshot has replaced."""
+        self._start(None, _run_between_turns(request.steps))
+
     # --- chunks for followers ---
 
     def sendable(self, group: GroupId) -> SnapshotStore:
@@ -261,6 +272,7 @@ class SnapshotWork:
         ReadChunk: _read_chunk,
         StoreChunk: _queue_chunk,
         DropSnapshots: _begin_to_drop,
+        FreeMemory: _begin_to_free,
     }
 
     async def stop(self) -> None:

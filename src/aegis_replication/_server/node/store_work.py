@@ -16,6 +16,7 @@ log = logging.getLogger("aegis.node")
 
 _IDLE_SECONDS: Final = 0.05  # between two rounds of maintenance
 _BUSY_SECONDS: Final = 0.01  # the same while there is more to do, which so takes about a third of the time
+_ABSORB_SECONDS: Final = 0.5  # from a split until its rows are copied, so that the new shard starts first
 _FLUSH_SECONDS: Final = 1.0  # between two flushes, so that the checkpoints of many shards share one
 _EXPORT_SECONDS: Final = 60.0  # without a reader, until an exported snapshot is deleted
 
@@ -66,12 +67,17 @@ class StoreWork:
 
     async def run(self, on_failed: Callable[[Exception], None]) -> None:
         """Maintain the state until cancelled, or until an error that is passed to `on_failed`."""
-        state = self.state
+        state, absorb_at = self.state, 0.0
         try:
             while True:
                 if state.needs_attention:
                     self._wake()
-                has_more = state.maintain() if state.engine.damage is None else await self._replace_engine()
+                if not state.has_layers:
+                    absorb_at = now_seconds() + _ABSORB_SECONDS
+                if state.engine.damage is None:
+                    has_more = state.maintain(may_absorb=now_seconds() >= absorb_at)
+                else:
+                    has_more = await self._replace_engine()
                 await self._delete_expired_export()
                 await asyncio.sleep(_BUSY_SECONDS if has_more else _IDLE_SECONDS)
         except Exception as error:

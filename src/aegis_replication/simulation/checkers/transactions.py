@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from aegis_replication._core.protocol.wire import OUTDATED, REFUSED
-from aegis_replication._core.sharding.shard_machine import Outdated, Release, Split
+from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import (
     Commit,
     Decide,
@@ -30,7 +30,9 @@ from aegis_replication.state_machine import commands as ask
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
-_Body: TypeAlias = ask.Command | ask.Lift | Prepare | Commit | Resolution | Split | Release | Outdated | None
+_Body: TypeAlias = (
+    ask.Command | ask.Lift | Prepare | Commit | Resolution | Split | CountedSplit | Release | Outdated | None
+)
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 

@@ -5,7 +5,7 @@ from typing import Any, ClassVar, Union
 
 import msgspec
 
-from aegis_replication._core.sharding.shard_machine import Outdated, Release, Split
+from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer, plain
 from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
@@ -16,7 +16,7 @@ from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Failure
 from aegis_replication.state_machine.commands import Command, Lift
 
 _decode = msgspec.msgpack.Decoder(
-    list[tuple[bytes, int, int, Command | Lift | Split | Release | Outdated | InstanceCommand | None]]
+    list[tuple[bytes, int, int, Command | Lift | Split | CountedSplit | Release | Outdated | InstanceCommand | None]]
 ).decode
 
 

@@ -36,6 +36,13 @@ def _never_freeze(write: Any, space: TableSpace, table: int, writes: Iterable[Wr
     return write(space, table, writes, **changes | {"is_frozen": False})
 
 
+def _skip_tally(change: Any, store: DiskStore, key: bytes, before: bytes, after: bytes) -> None:
+    """Write a row without telling the running count."""
+    tally, store._tally = store._tally, None
+    change(store, key, before, after)
+    store._tally = tally
+
+
 def _mutant(name: str, leaves_out: str, patch: Patch, scenario: str = "disk-store") -> Mutant:
     return Mutant(name, leaves_out, (patch,), scenario=scenario)
 
@@ -70,6 +77,12 @@ DISK_STORE = (
         "parent_overwrites_child",
         "a shard that restarts from before its split rolls back the table that the new shard reads",
         around(TableSpace, "write", _never_freeze),
+        "disk-store-shards",
+    ),
+    _mutant(
+        "split_totals_miss_writes",
+        "the totals of a split lack the writes that were applied while its rows were counted",
+        around(DiskStore, "_change", _skip_tally),
         "disk-store-shards",
     ),
 )

@@ -23,6 +23,7 @@ from aegis_replication.state_machine._persistent import (
     Layers,
     PersistentStore,
     Reference,
+    Totals,
     reference_in,
 )
 from aegis_replication.state_machine._tracking.tables import Tables
@@ -31,7 +32,7 @@ from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, OrderedSto
 from aegis_replication.storage._state import indexes, tables
 from aegis_replication.storage._state.engine import Write
 from aegis_replication.storage._state.table_space import TableSpace
-from aegis_replication.storage._state.tables import ABSENT, Encoded, decode_item, encode, row_bytes
+from aegis_replication.storage._state.tables import ABSENT, Encoded, Tally, decode_item, encode, row_bytes
 
 BATCH_BYTES: Final = 256 * 1024
 """The size of a batch, and of a step of long work. Either blocks the event loop for a few milliseconds."""
@@ -61,6 +62,7 @@ class DiskStore(PersistentStore):
         self._replaced: dict[bytes, bytes] = {}
         self._buffer_bytes = 0
         self._is_splitting = self.needs_checkpoint = False
+        self._tally: Tally | None = None  # of the running `count_from`
         self._absorbed_to = b""  # lower keys have been copied out of the layers
         # A range that `delete_first` has emptied. Scans skip it, as the engine would step over each deleted key.
         self._gap_start = self._gap_end = b""
@@ -179,6 +181,26 @@ class DiskStore(PersistentStore):
         self._change(key, found, encoded)
         return self._uncount(key, found) if found else None
 
+    def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
+        """Call `put` for each key and its item of the short form. Keys that are new take a faster path."""
+        by_key = dict(items)
+        if self._layers.tables or self._gap_end or self._tally or not self._buffer.keys().isdisjoint(by_key):
+            new = {}
+        else:
+            prefix = self._prefix
+            found = self._engine.get_all([prefix + key for key in by_key])
+            new = {key: by_key.pop(key) for key, row in zip(list(by_key), found, strict=True) if not row}
+        size = sum(map(len, new)) + sum([len(item[0]) for item in new.values()])
+        self._keys += len(new)
+        self.size_bytes += size + ROW_OVERHEAD_BYTES * len(new)
+        self._buffer.update(zip(new, map(encode, new.values()), strict=True))
+        self._replaced.update(dict.fromkeys(new, ABSENT))
+        self._buffer_bytes += size + _ROW_COST_BYTES * len(new)
+        for key, item in by_key.items():
+            self.put(key, item)
+        if self._buffer_bytes >= self._batch_bytes:
+            self.write_buffer()
+
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
         if not (found := self._find(key)):
@@ -207,6 +229,9 @@ class DiskStore(PersistentStore):
         if key not in self._buffer:
             self._replaced[key] = before
         self._buffer[key] = after
+        if self._tally is not None:
+            self._tally.add([(key, before)], -1)
+            self._tally.add([(key, after)])
         self._buffer_bytes += len(key) + len(before) + len(after) + _ROW_COST_BYTES
         if self._buffer_bytes >= self._batch_bytes:
             self.write_buffer()
@@ -323,18 +348,33 @@ class DiskStore(PersistentStore):
 
     # --- splits ---
 
-    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool) -> Steps:
-        """Freeze the table, count the rows from the token `at` on, and return a Reference to them."""
+    def count_from(self, at: bytes, *, is_hashed: bool) -> Iterator[Totals | None]:
+        """Count the rows from the token `at` on: a fixed view of them in steps, and each later write as it happens."""
+        rows = self._scan(b"" if is_hashed else at)
+        tally = self._tally = Tally(Layers(is_hashed=is_hashed, low=at))
+        try:
+            while self._tally is tally:
+                tally.add(batch := self._batch_of(rows))
+                yield None if batch else Totals(tally.keys, tally.size_bytes)
+        finally:
+            if self._tally is tally:
+                self._tally = None
+
+    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: Totals | None = None) -> Steps:
+        """Freeze the table, and return a Reference to the rows from the token `at` on. Without `totals`, count them."""
         for _ in self._insist(self._freeze_table):
             yield STEP_KEYS
         layers = replace(self._layers, is_hashed=is_hashed)
         scanned = layers if is_hashed else replace(layers, low=max(layers.low, at))
         moved = Reference(0, 0, scanned, 0, 0, piece_bytes, at)
         keys = size_bytes = pieces = 0
-        self._is_splitting = True
-        for count, size in tables.piece_sizes(self._engine, self._space.headers, moved):
-            keys, size_bytes, pieces = keys + count, size_bytes + size, pieces + bool(count)
-            yield STEP_KEYS
+        if totals is None:
+            self._is_splitting = True
+            for count, size in tables.piece_sizes(self._engine, self._space.headers, moved):
+                keys, size_bytes, pieces = keys + count, size_bytes + size, pieces + bool(count)
+                yield STEP_KEYS
+        else:
+            keys, size_bytes = totals.keys, totals.size_bytes
         kept = replace(layers, high=tables.lower_end(layers.high, at))
         self._install(0, kept, self._keys - keys, self.size_bytes - size_bytes)
         return replace(moved, keys=keys, size_bytes=size_bytes, pieces=pieces)
@@ -347,6 +387,11 @@ class DiskStore(PersistentStore):
             layers = replace(self._layers, tables=(self._table, *self._layers.tables))
             self._install(0, layers, self._keys, self.size_bytes)
         return True
+
+    @property
+    def has_layers(self) -> bool:
+        """Whether `absorb_layers` has yet to finish."""
+        return bool(self._layers.tables)
 
     def absorb_layers(self) -> bool:
         """Copy one batch of rows from the layers to the store's table. Returns False if nothing can be done now.

@@ -26,6 +26,9 @@ class Engine(Protocol):
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
 
+    def get_all(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return what `get` returns for each of `keys`."""
+
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and values that [start, end) has at the time of this call."""
 

@@ -69,7 +69,12 @@ class DiskState:
         is_checkpoint_due = any(store.needs_checkpoint for store in self.stores.values())
         return is_checkpoint_due or self.space.is_refusing or bool(self.engine.damage or self.engine.full)
 
-    def maintain(self) -> bool:
+    @property
+    def has_layers(self) -> bool:
+        """Whether any store still reads rows from the tables of a split."""
+        return any(each.has_layers for store in self.stores.values() for each in store.with_siblings())
+
+    def maintain(self, *, may_absorb: bool = True) -> bool:
         """Do one short step of background work, and return whether there is more. Raises DiskFailed.
 
         If the engine is damaged, this may replace it, so it must not be flushing then.
@@ -88,5 +93,5 @@ class DiskState:
             for each in store.with_siblings():
                 each.write_buffer()
         with suppress(CorruptRecord):  # `engine.damage` reports it
-            return any(store.absorb_layers() for store in stores)
+            return may_absorb and any(store.absorb_layers() for store in stores)
         return False

@@ -7,7 +7,9 @@ import contextlib
 import ctypes
 import os
 import shutil
+import sys
 from collections.abc import Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from typing import Any, Final
 from weakref import WeakSet
@@ -17,12 +19,14 @@ import rocksdict
 from aegis_replication._base.forks import in_children
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage._state.file_pacing import FilePacer
 from aegis_replication.storage.files import RealFiles
 
 _MEBIBYTE: Final = 1024 * 1024
-CACHE_BYTES: Final = 64 * _MEBIBYTE
+CACHE_BYTES: Final = 96 * _MEBIBYTE
 _WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
 _WRITE_BUFFERS: Final = 3
+_NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
 # rocksdict raises plain exceptions, so their texts are all that tells them apart.
 _OVERLOADED: Final = "Result incomplete"
@@ -50,13 +54,14 @@ class RocksEngine:
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
         self._closings = 0
         self._db: Any = None
+        self._pacer: FilePacer | None = None
         self._open()
         in_children(self, RocksEngine._abandon)
 
     def _abandon(self) -> None:
         """Leak the database in a forked child, where its destructor would write to the parent's files."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
-        self._db, self._scans = None, WeakSet()
+        self._db, self._pacer, self._scans = None, None, WeakSet()
 
     def _open(self) -> None:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
@@ -67,11 +72,16 @@ class RocksEngine:
                 files.make_directory(self.path)
                 files.sync_directory(os.path.dirname(self.path))
             # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
-            self._db = rocksdict.Rdict(self.path, options, {"default": options}, access)
+            with ThreadPoolExecutor(1, "aegis-store", _lower_thread_priority) as opener:
+                self._db = opener.submit(rocksdict.Rdict, self.path, options, {"default": options}, access).result()
         except Exception as error:
             failure = self._failure(error)
             if self.damage is None:
                 raise failure from None
+        else:
+            if not self._is_read_only and os.name == "posix":  # elsewhere, an open file can't be deleted
+                self._pacer = FilePacer(self.path)
+                self._pacer.start()
 
     @property
     def size_bytes(self) -> int:
@@ -85,6 +95,14 @@ class RocksEngine:
         except Exception as error:
             raise self._failure(error) from None
         return value
+
+    def get_all(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return what `get` returns for each of `keys`."""
+        try:
+            values: list[bytes | None] = self._db.get(keys)
+        except Exception as error:
+            raise self._failure(error) from None
+        return values
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and values that [start, end) has at the time of this call."""
@@ -185,10 +203,22 @@ class RocksEngine:
         self._closings += 1
         for rows in list(self._scans):
             rows.close()
-        db, self._db = self._db, None
+        if self._pacer is not None:
+            self._pacer.close()
+        db, self._db, self._pacer = self._db, None, None
         if db is not None:
             with contextlib.suppress(Exception):  # a failed last flush loses only what the log still holds
                 db.close()
+
+
+def _lower_thread_priority() -> None:
+    """Lower the CPU priority of this thread. The flush and compaction threads that RocksDB starts from it inherit that.
+
+    Only Linux has a priority per thread.
+    """
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.nice(_NICENESS)
 
 
 def _options() -> rocksdict.Options:
@@ -196,9 +226,10 @@ def _options() -> rocksdict.Options:
     blocks = rocksdict.BlockBasedOptions()
     blocks.set_block_cache(rocksdict.Cache(CACHE_BYTES))
     blocks.set_block_size(8 * 1024)
-    blocks.set_bloom_filter(10, False)  # each insert first looks for the previous item
+    blocks.set_bloom_filter(20, False)  # each insert looks for a previous item, and a false positive reads the disk
     blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
     blocks.set_partition_filters(True)
+    blocks.set_metadata_block_size(32 * 1024)  # few partitions make the lookup in each file's filter cheap
     blocks.set_cache_index_and_filter_blocks(True)
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
     options = rocksdict.Options(raw_mode=True)  # the default mode would unpickle values
@@ -207,10 +238,11 @@ def _options() -> rocksdict.Options:
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
     options.set_memtable_whole_key_filtering(True)
     options.set_memtable_prefix_bloom_ratio(0.02)
-    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    # The last level holds most of the data. The others are rewritten too often to be worth compressing.
+    options.set_compression_type(rocksdict.DBCompressionType.none())
+    options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
     options.set_level_zero_file_num_compaction_trigger(8)
     options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
-    options.set_bytes_per_sync(_MEBIBYTE)  # flushing a whole file at once would delay the flushes of the log
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_max_open_files(256)
     options.set_skip_stats_update_on_db_open(True)

@@ -163,6 +163,19 @@ def size_of(rows: list[Row]) -> int:
     return sum([len(row[0]) + len(row[1]) for row in rows]) + ROW_OVERHEAD_BYTES * len(rows)
 
 
+class Tally:
+    """The running totals of the rows in the token range of `tokens`."""
+
+    def __init__(self, tokens: Layers) -> None:
+        self._tokens, self.keys, self.size_bytes = tokens, 0, 0
+
+    def add(self, rows: Iterable[Encoded], sign: int = 1) -> None:
+        """Add rows to the totals, or subtract them if `sign` is -1. ABSENT rows and other tokens are ignored."""
+        sizes = [row_bytes(key, decode_item(item)) for key, item in rows if item and owns(self._tokens, key)]
+        self.keys += sign * len(sizes)
+        self.size_bytes += sign * sum(sizes)
+
+
 def in_pieces(rows: Iterable[Encoded], piece_bytes: int) -> Iterator[list[Row]]:
     """Yield decoded rows in pieces, as `OrderedStore.snapshot` specifies."""
     piece: list[Row] = []
@@ -192,7 +205,7 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
 def piece_sizes(engine: Engine, headers: Mapping[int, Header], reference: Reference) -> Iterator[tuple[int, int]]:
     """Yield the number of rows and the size of each piece of `referenced_rows`.
 
-    Writes wait for this during a split. So the usual case, a key range of a single layer, builds no rows.
+    Writes wait for this during a split without totals. So a key range of a single layer builds no rows.
     """
     layers = reference.layers
     if layers.is_hashed or reference.table or len(layers.tables) != 1:

@@ -1,0 +1,97 @@
+"""Spreading out the disk work for RocksDB's table files.
+
+Flushing or deleting tens of megabytes at once can block a disk for longer than an election timeout, and with it an
+event loop that reads a row. RocksDB's remedies aren't available: rocksdict is built without `sync_file_range`, so
+`bytes_per_sync` has no effect, and it doesn't expose the deletion rate.
+"""
+
+import os
+import threading
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from aegis_replication.storage.files import sync_descriptor
+
+STEP_BYTES: Final = 4 * 1024 * 1024
+"""How much of a deleted file is freed in one step."""
+
+_BUSY_SECONDS: Final = 0.04  # between two steps
+_IDLE_SECONDS: Final = 0.2
+_GROWING_STEPS: Final = 100  # without growth, until a file counts as complete
+_OPEN_FILES_MAX: Final = 256
+_DELETED_FILES_PER_STEP: Final = 16  # with each such number of waiting files, a step frees one more part
+
+
+class FilePacer:
+    """Flushes the table files in a directory while they grow, and frees the space of deleted ones in steps.
+
+    It keeps the newest files open, so their space outlives their names. Nothing depends on it for durability.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._names: set[str] = set()
+        self._open: dict[str, int] = {}  # descriptors by name, the oldest first
+        self._growing: dict[str, tuple[int, int]] = {}  # the flushed size, and for how many steps it has not changed
+        self._deleted: list[int] = []
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="aegis-store-files", daemon=True)
+
+    def start(self) -> None:
+        """Call `step` from a thread until `close`."""
+        self._thread.start()
+
+    def _run(self) -> None:
+        """Take steps until `close`. Errors of the disk are left to RocksDB, which meets them too."""
+        while not self._stopping.wait(_BUSY_SECONDS if self._growing or self._deleted else _IDLE_SECONDS):
+            with suppress(OSError):
+                self.step()
+
+    def step(self) -> None:
+        """Flush what was written since the last step, and free a part of the deleted files. Raises OSError."""
+        self._follow_directory()
+        for descriptor in self._deleted[: 1 + len(self._deleted) // _DELETED_FILES_PER_STEP]:
+            self._shrink(descriptor)
+        for name, (flushed, steps) in list(self._growing.items()):
+            size = os.fstat(self._open[name]).st_size
+            self._growing[name] = size, 0 if size > flushed else steps + 1
+            if size > flushed:
+                sync_descriptor(self._open[name])
+            elif steps >= _GROWING_STEPS:
+                del self._growing[name]
+
+    def _follow_directory(self) -> None:
+        """Open the new files, and note those that were deleted."""
+        names = {name for name in os.listdir(self._path) if name.endswith(".sst")}
+        added, self._names = sorted(names - self._names), names
+        for name in added[-_OPEN_FILES_MAX:]:
+            with suppress(FileNotFoundError):
+                self._open[name] = os.open(os.path.join(self._path, name), os.O_WRONLY)
+                self._growing[name] = 0, 0
+        for name in {*islice(self._open, max(len(self._open) - _OPEN_FILES_MAX, 0)), *(self._open.keys() - names)}:
+            descriptor = self._open.pop(name)
+            self._growing.pop(name, None)
+            if name not in names and not os.fstat(descriptor).st_nlink:  # a file with another name must stay intact
+                self._deleted.append(descriptor)
+            else:
+                os.close(descriptor)
+
+    def _shrink(self, descriptor: int) -> None:
+        """Free the last part of a deleted file. If nothing is left of it, or the disk refuses, close it."""
+        with suppress(OSError):
+            if (size := os.fstat(descriptor).st_size) > STEP_BYTES:
+                os.ftruncate(descriptor, size - STEP_BYTES)
+                sync_descriptor(descriptor)  # else the file system would discard the blocks of many steps together
+                return
+        self._deleted.remove(descriptor)
+        os.close(descriptor)
+
+    def close(self) -> None:
+        """Stop the thread, and close all files."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join()
+        for descriptor in (*self._open.values(), *self._deleted):
+            os.close(descriptor)
+        self._open, self._growing, self._deleted = {}, {}, []
