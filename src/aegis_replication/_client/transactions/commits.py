@@ -103,6 +103,7 @@ class Commits:
             try:
                 while commands := coordinator.next_round():
                     if commit := commands.get(coordinator.anchor):
+                        self.resolver.before_commit()
                         answer = await reservation.write(commit, seconds_until(deadline), name).future
                         coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
                     else:

@@ -19,19 +19,21 @@ from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 SEND_SECONDS: Final = 2.0  # timeout of a background command; the leaders have taken over by then
 FORGET_SECONDS: Final = 0.2  # batching delay of Forget steps; a commit record blocks nothing
+FORGET_SECONDS_MAX: Final = 1.0  # for so long they wait for a Commit, whose log entry they can share
 CLOSE_SECONDS: Final = 0.5  # how long a closing client keeps resolving
 
 
 class TransactionResolver:
     """Sends resolution steps and their follow-up steps, batched into commands."""
 
-    __slots__ = ("_groups", "_later", "_sent", "_soon")
+    __slots__ = ("_groups", "_later", "_later_due", "_sent", "_soon")
 
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
         self._groups = groups
         # Steps that leave in the next iteration of the event loop, and those that leave after FORGET_SECONDS.
         self._soon: list[Step] = []
         self._later: list[Step] = []
+        self._later_due = 0.0
         self._sent: set[asyncio.Future[bytes]] = set()
 
     def add(self, steps: list[Step]) -> None:
@@ -39,12 +41,19 @@ class TransactionResolver:
         for step in steps:
             if step.kind is Forget:
                 if not self._later:
-                    asyncio.get_running_loop().call_later(FORGET_SECONDS, self._flush, self._later)
+                    loop, self._later = asyncio.get_running_loop(), []  # an earlier timer keeps the empty list
+                    self._later_due = loop.time() + FORGET_SECONDS
+                    loop.call_later(FORGET_SECONDS_MAX, self._flush, self._later)
                 self._later.append(step)
             else:
                 if not self._soon:
                     asyncio.get_running_loop().call_soon(self._flush, self._soon)
                 self._soon.append(step)
+
+    def before_commit(self) -> None:
+        """Send the Forget steps if they are due."""
+        if self._later and asyncio.get_running_loop().time() >= self._later_due:
+            self._flush(self._later)
 
     async def complete(self, steps: list[Step], deadline: float) -> list[tuple[Resolution, Any]]:
         """Take `steps` and all that follow, and return each command with its result. Raises the first error."""

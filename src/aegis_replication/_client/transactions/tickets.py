@@ -17,7 +17,7 @@ from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX
 from aegis_replication._core.transactions.reservations import POLL_MS, Reserve, Standing
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import KeyValue, Priority
-from aegis_replication.state_machine.message import Footprint
+from aegis_replication.state_machine.message import NO_KEYS, Footprint
 
 _RELEASE_SECONDS: Final = 1.0
 _STANDING: Final = msgspec.msgpack.Decoder(Standing)
@@ -46,28 +46,32 @@ class Ticket:
         Returns False, holding nothing, at `deadline` or if a leader takes no reservations.
         """
         hold_ms = min(POLL_MS + int(2000 * work_seconds), PATIENCE_MS_MAX)
-        first, *others = sorted(parts)
         is_granted = False
 
-        async def ask(*shards: GroupId) -> bool:
-            """Request the reservations of `shards` concurrently, and return whether all are granted."""
-            self._asked |= {shard: groups[shard] for shard in shards}
-            requests = {shard: Reserve(self._owner, self._since_us, hold_ms, parts[shard]) for shard in shards}
-            replies = [_send(groups[shard], requests[shard], seconds_until(deadline)) for shard in shards]
+        async def ask(wanted: Mapping[GroupId, Footprint]) -> bool:
+            """Request the reservations concurrently, and return whether all are granted."""
+            self._asked |= {shard: groups[shard] for shard in wanted}
+            seconds = seconds_until(deadline)
+            replies = [
+                _send(groups[shard], Reserve(self._owner, self._since_us, hold_ms, keys), seconds)
+                for shard, keys in wanted.items()
+            ]
             standings = [*map(_STANDING.decode, await asyncio.gather(*replies))]
-            for shard, standing in zip(shards, standings, strict=True):
+            for keys, standing in zip(wanted.values(), standings, strict=True):
                 if not standing.since_us:
                     raise AegisError("the leader doesn't support reservations")
                 self._since_us = standing.since_us
-                for key, item in zip(parts[shard].read, standing.values, strict=False):
+                for key, item in zip(keys.read, standing.values, strict=False):
                     self.values[key] = None if item is None else KeyValue(key, item.value, item.version)
             return all(standing.is_granted for standing in standings)
 
         try:
             with suppress(AegisError):  # reservations are optional, and the attempt itself reports a lasting error
+                if not self._since_us and len(parts) > 1:
+                    await ask({min(parts): NO_KEYS})  # all shards must queue the transaction by the same age
                 while not is_granted and asyncio.get_running_loop().time() < deadline:
                     self.values = {}
-                    is_granted = await ask(first) and await ask(*others)
+                    is_granted = await ask(parts)
         finally:
             if not is_granted:
                 self.release()

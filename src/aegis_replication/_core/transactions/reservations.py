@@ -7,6 +7,7 @@ locks never waits for one.
 
 from collections.abc import Sequence
 from math import inf
+from operator import attrgetter
 from typing import Annotated, Any, Final, Protocol, TypeAlias
 
 import msgspec
@@ -244,7 +245,7 @@ class Reservations:
     def _activate(self, now_ms: float) -> None:
         """Activate each queued reservation that conflicts with no older one."""
         older = LockSet()
-        for each in sorted(self._by_owner.values(), key=lambda each: each.age):
+        for each in sorted(self._by_owner.values(), key=attrgetter("age")):
             if each.caller is not None and each.age[1] not in self.active and not each.locks.conflicts(older):
                 each.active_since_ms, each.barrier = now_ms, self._leader.last_admitted
                 self.active[each.age[1]] = each
