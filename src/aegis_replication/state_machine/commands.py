@@ -20,7 +20,7 @@ from aegis_replication.state_machine.limits import (
     KeyValueLimits,
     check_between,
 )
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, StrictArray
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span, StrictArray
 
 SESSION_BYTES = 16
 
@@ -407,13 +407,20 @@ class Batch(Message, frozen=True, tag=7):
 
     def footprint(self) -> Footprint:
         """Return the footprints of all conditions and operations together."""
-        parts = [part.footprint() for part in self.conditions + self.operations]
-        return Footprint(
-            tuple([key for part in parts for key in part.read]),
-            tuple([key for part in parts for key in part.written]),
-            tuple([span for part in parts for span in part.scanned]),
-            tuple([span for part in parts for span in part.cleared]),
-        )
+        read = [condition.key for condition in self.conditions]
+        written: list[bytes] = []
+        scanned: list[Span] = []
+        cleared: list[Span] = []
+        for operation in self.operations:
+            if type(operation) is Put:  # most are, and every replica of a shard needs the footprint of a Prepare
+                written.append(operation.key)
+            else:
+                part = operation.footprint()
+                read += part.read
+                written += part.written
+                scanned += part.scanned
+                cleared += part.cleared
+        return Footprint(tuple(read), tuple(written), tuple(scanned), tuple(cleared))
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the number of conditions and operations, and each of them."""

@@ -103,6 +103,8 @@ Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 _DIRECT: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
 
+_ONLY_PUTS: Final = frozenset((Put,))
+
 
 class _WriteSet(msgspec.Struct, frozen=True, gc=False):
     """The uncommitted writes of one command. They are in the store already, and `changes` serves as their undo log."""
@@ -416,6 +418,9 @@ class KeyValueMachine:
                 return BatchResult(False, (), position)
         if self.tracked is None and self._observer is None and not is_trial and _are_many_puts(command.operations):
             return (yield from self._put_all(command.operations))
+        if is_trial and _ONLY_PUTS.issuperset(map(type, command.operations)):  # they can't fail, and need no trial
+            self._revision += bool(command.operations)
+            return BatchResult(True, (self._revision,) * len(command.operations))
         results, failure = yield from self._transact(command.operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))

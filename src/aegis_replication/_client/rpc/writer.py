@@ -165,9 +165,13 @@ class Reservation:
 
     async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
         """Reserve a sequence number, and return the session id and the number. `name` is used in errors."""
-        if not self._writer._session.id.startswith(self._writer._exchange.session_prefix):
-            self._writer._session.expire()  # no shard would prepare a transaction that is named after it
-        await self._writer.write(self, timeout, name).future
+        writer, session = self._writer, self._writer._session
+        if not session.id.startswith(writer._exchange.session_prefix):
+            session.expire()  # no shard would prepare a transaction that is named after it
+        if session.is_open and session.has_capacity and not writer._queue:
+            self.place = session, session.take_sequence()
+        else:
+            await writer.write(self, timeout, name).future
         assert self.place is not None, f"{name} was given no sequence"
         return self.place[0].id, self.place[1]
 

@@ -27,8 +27,10 @@ from aegis_replication.state_machine.commands import (
     Condition,
     DeleteRange,
     Guard,
+    Increment,
     Operation,
     Priority,
+    Put,
     Range,
     ReverseRange,
     prefix_end,
@@ -72,6 +74,8 @@ class Layout:
 
     def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
+        if type(piece) is Condition or type(piece) is Put or type(piece) is Increment:
+            return [self.map.shard_for_key(piece.key).id]
         if isinstance(piece, Guard):
             return [self._id_of_guard(piece)]
         if not isinstance(piece, _PIECES):

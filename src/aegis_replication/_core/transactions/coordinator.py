@@ -31,10 +31,13 @@ def divide(batch: Batch, shards_of: Callable[[Condition | Operation], Sequence[G
     """Return the part of each shard that a batch touches."""
     found: dict[GroupId, tuple[list[Any], list[Any], list[int]]] = {}
     pieces: tuple[Any, ...] = (*batch.conditions, *batch.operations)
+    condition_count = len(batch.conditions)
     for position, piece in enumerate(pieces):
         for shard in shards_of(piece):
-            operations, conditions, positions = found.setdefault(shard, ([], [], []))
-            (conditions if position < len(batch.conditions) else operations).append(piece)
+            if shard not in found:
+                found[shard] = [], [], []
+            operations, conditions, positions = found[shard]
+            (conditions if position < condition_count else operations).append(piece)
             positions.append(position)
     return {
         shard: Part(Batch(tuple(operations), tuple(conditions)), positions)
@@ -48,7 +51,17 @@ class Coordinator:
     An attempt is `begin`, then `next_round` and `on_vote` until no round is left, and `end` however far it came.
     """
 
-    __slots__ = ("_asked", "_is_in_order", "_others", "_parts", "_patience_ms", "_votes", "anchor", "transaction")
+    __slots__ = (
+        "_asked",
+        "_is_in_order",
+        "_others",
+        "_parts",
+        "_patience_ms",
+        "_prepared",
+        "_votes",
+        "anchor",
+        "transaction",
+    )
 
     def __init__(self, parts: Mapping[GroupId, Part], patience_ms: int = PATIENCE_MS) -> None:
         self._parts = parts
@@ -60,15 +73,16 @@ class Coordinator:
         self.transaction = b""
         self._asked: list[GroupId] = []
         self._votes: dict[GroupId, Vote] = {}
+        self._prepared = 0  # the number of votes "prepared"
 
     def begin(self, session: SessionId, sequence: int) -> None:
         """Begin an attempt. Its Commit must be sent under this unused sequence of an open session at the primary."""
         self.transaction = transaction_id(self.anchor, session, sequence)
-        self._asked, self._votes = [], {}
+        self._asked, self._votes, self._prepared = [], {}, 0
 
     def next_round(self) -> Mapping[GroupId, Prepare | Commit]:
         """Return the commands to send now, by shard; none unless every shard asked so far has voted "prepared"."""
-        if [vote.verdict for vote in self._votes.values()] != ["prepared"] * len(self._asked):
+        if self._prepared != len(self._asked):
             return {}
         left = self._others[len(self._asked) :]
         if not left:
@@ -84,7 +98,9 @@ class Coordinator:
     def on_vote(self, shard: GroupId, vote: Vote) -> None:
         """Record a shard's vote, and adjust the strategy for the next attempt."""
         self._votes[shard] = vote
-        if vote.verdict == "locked":
+        if vote.verdict == "prepared":
+            self._prepared += 1
+        elif vote.verdict == "locked":
             self._is_in_order = True
         elif vote.verdict == "abandoned":  # else a transaction that needs longer would never commit
             self._patience_ms = min(2 * self._patience_ms, PATIENCE_MS_MAX)

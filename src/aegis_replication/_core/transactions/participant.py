@@ -32,7 +32,7 @@ from aegis_replication.state_machine._tracking.items import expiry_of
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Query
 from aegis_replication.state_machine.coordination import EXPIRY, TrackingQuery
-from aegis_replication.state_machine.footprints import LockSet, locks_of
+from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message
@@ -101,10 +101,7 @@ class Participant(KeyValueMachine):
 
     def _write_unless_locked(self, command: Message) -> Any:
         """Apply a plain write, or refuse it."""
-        footprint = command.footprint()
-        if self.intents.may_block(footprint) and (refusal := self._refusal(LockSet(footprint))):
-            return refusal
-        return self._writes[type(command)](command)
+        return self._refusal_of(command) or self._writes[type(command)](command)
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
@@ -112,9 +109,14 @@ class Participant(KeyValueMachine):
             asked = _QUERY.decode(query)
         except UNDECODABLE:
             return super().query(query.removeprefix(IGNORING_LOCKS))
-        if self.intents.prepared and asked.obeys_locks and (refusal := self._refusal(locks_of(asked))):
+        if self.intents.prepared and asked.obeys_locks and (refusal := self._refusal_of(asked)):
             return refusal
         return self._answer(asked)
+
+    def _refusal_of(self, asked: Message) -> Failure | None:
+        """Return the refusal of a command or query that conflicts with a lock, or None."""
+        footprint = asked.footprint()
+        return self._refusal(LockSet(footprint)) if self.intents.may_block(footprint) else None
 
     def _refusal(self, wanted: LockSet) -> Failure | None:
         """Return the refusal of a request that conflicts with a lock, or None if there is no conflict."""
@@ -133,10 +135,12 @@ class Participant(KeyValueMachine):
             return Failure(INVALID, f"transaction {format_id(command.transaction)} is prepared here already")
         if len(self.intents.prepared) >= UNSETTLED_MAX:
             return _CROWDED
-        locks = locks_of(command)
-        if refusal := self._refusal(locks):
+        footprint = command.part.footprint()
+        locks = LockSet(footprint)
+        if self.intents.may_block(footprint) and (refusal := self._refusal(locks)):
             return refusal if command.may_wait else Vote("locked")
-        if any(map(self.is_key_locked, self._due_among(locks))):  # overlapping readers could keep it alive
+        # Overlapping readers could keep a due key alive.
+        if self.tracked is not None and any(map(self.is_key_locked, self._due_among(locks))):
             return _EXPIRING if command.may_wait else Vote("locked")
         version = self._revision + 1
         result = yield from self._batch(command.part, is_trial=True)
@@ -145,7 +149,8 @@ class Participant(KeyValueMachine):
         if not result:
             return Vote("changed", (), result.failed)
         self.intents.hold(Intent(command, version, self.now_ms), locks)
-        self._choose_handlers()
+        if len(self.intents.prepared) == 1:
+            self._choose_handlers()
         yield len(result.results)
         return Vote("prepared", result.results)
 
@@ -153,7 +158,7 @@ class Participant(KeyValueMachine):
         """Apply the primary shard's part, which commits the whole transaction, and record that."""
         if len(self.intents.records) >= UNSETTLED_MAX:
             return _CROWDED
-        if self.intents.prepared and (refusal := self._refusal(locks_of(command))):
+        if self.intents.prepared and (refusal := self._refusal_of(command)):
             return refusal
         result = yield from self._batch(command.part)
         if type(result) is Failure:
@@ -174,7 +179,7 @@ class Participant(KeyValueMachine):
             intent = self.intents.release(transaction)
             if is_committed:
                 yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
-            if due := self._due_among(locks):
+            if self.tracked is not None and (due := self._due_among(locks)):
                 yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
             yield len(intent.prepare.part.operations)
         self._choose_handlers()
@@ -195,7 +200,7 @@ class Participant(KeyValueMachine):
         for transaction, told in command.items:
             if (record := records.get(transaction)) is None:
                 continue
-            if untold := tuple([shard for shard in record.untold if shard != told]):
+            if record.untold != (told,) and (untold := tuple([shard for shard in record.untold if shard != told])):
                 records[transaction] = Record(untold, record.since_ms)
             else:
                 del records[transaction]
