@@ -94,6 +94,20 @@ async def test_writes_wait_for_a_reservation_and_reads_do_not(cluster, db):
 
 
 @story
+async def test_a_transaction_queues_in_all_its_shards_at_once(cluster, db):
+    first = await reserve(db, cluster.a, cluster.c)
+    second = asyncio.ensure_future(reserve(db, cluster.a, cluster.c))
+    await asyncio.sleep(0.1)
+
+    ages = [{each.age for each in cluster.replica(shard).reservations._by_owner.values()} for shard in (2, 4)]
+    first.release()
+
+    assert len(ages[0]) == 2
+    assert ages[0] == ages[1]
+    assert await second
+
+
+@story
 async def test_the_reservations_of_a_dead_client_lapse_together(cluster, db):
     dead = cluster.client()
     waiting = asyncio.gather(*(reserve(dead, cluster.a) for _ in range(20)))

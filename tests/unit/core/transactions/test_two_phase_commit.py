@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_replication._client.transactions import commits
+from aegis_replication._client.transactions.resolution import FORGET_SECONDS_MAX
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions import lock_waits
 from aegis_replication._core.transactions.commands import Commit, Decide, Prepare, Resolve, transaction_id
@@ -181,6 +182,17 @@ async def test_no_transaction_before_all_members_know_it(cluster, db):
 
 
 @story
+async def test_a_record_is_dropped_together_with_a_later_commit(cluster, db):
+    await add(db, cluster.a, cluster.c)
+    await asyncio.sleep(0.3)
+    [first] = await unsettled(db)
+
+    await add(db, cluster.a, cluster.c)
+
+    assert first.id not in [each.id for each in await unsettled(db)]
+
+
+@story
 async def test_silence_is_no_abort(cluster, db):
     cluster.mutes = (Commit,)
 
@@ -195,7 +207,7 @@ async def test_only_the_number_answers_the_caller(cluster, db):
     cluster.mutes, cluster.delays = (Commit,), (Batch,)
     with pytest.raises(OutcomeUnknown) as raised:
         await add(db, cluster.a, cluster.c, timeout=0.2)
-    await asyncio.sleep(0.3)
+    await asyncio.sleep(FORGET_SECONDS_MAX + 0.1)
     assert not await unsettled(db)
 
     cluster.deliver()
