@@ -3,7 +3,7 @@
 import fcntl
 import gc
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import pytest
@@ -48,6 +48,14 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setitem(DirectoryStorage.open.__kwdefaults__, "segment_bytes", SMALL_SEGMENT_BYTES)
     monkeypatch.setenv("TEST_SEGMENT_BYTES", str(SMALL_SEGMENT_BYTES))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_survivors() -> Iterator[None]:
+    """After each file, exempt the surviving objects from garbage collection, so that later collections stay cheap."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 class InGroups(LoadScopeScheduling):  # type: ignore[misc]
@@ -98,6 +106,12 @@ def pytest_sessionstart() -> None:
         providers._get_local_constants = lambda: providers._local_constants
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, Any, Any]:
     """Keep the garbage collector away from modules and collected tests, which stay until the end."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()

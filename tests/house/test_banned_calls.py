@@ -1,6 +1,7 @@
 """Does anything in src/ run bytes as code, or let Python's salted hash leave the process?"""
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +28,8 @@ BANNED_METHODS = {
     ("os", "system"): "use subprocess with a list of arguments",
     ("os", "popen"): "use subprocess with a list of arguments",
 }
+# Only a file with one of these words is parsed.
+SUSPECT_WORDS = {*BANNED_MODULES, *BANNED_CALLS, *(name for _, name in BANNED_METHODS), "hash", "shell"}
 
 
 def test_source_has_no_banned_call() -> None:
@@ -77,6 +80,8 @@ def test_what_only_looks_like_one_is_allowed(source: str) -> None:
 
 def banned(source: str) -> Iterator[tuple[int, str]]:
     """Line and reason of each banned import, call or use of the builtin `hash`."""
+    if SUSPECT_WORDS.isdisjoint(re.findall(r"\w+", source)):
+        return
     waiting: list[tuple[ast.AST, bool]] = [(ast.parse(source), False)]
     while waiting:
         node, inside_hash_method = waiting.pop()

@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import aegis_replication
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication.state_machine._user.member_programs import describe_commands
 from tests.process import launch_node
 
 PAUSE_SECONDS = 0.01
@@ -131,7 +133,7 @@ ORIGINAL = Original()
 
 
 def read_program() -> None:
-    """Import all that a node or a command may use."""
+    """Import all that a node or a command may use, and fill the cache of command descriptions."""
     for module in pkgutil.walk_packages(aegis_replication.__path__, "aegis_replication."):
         if not module.name.startswith(
             ("aegis_replication.simulation", "aegis_replication.testing", "aegis_replication.transport.grpc")
@@ -140,6 +142,7 @@ def read_program() -> None:
     for extra in ("cyclopts", "rich.console", "uvloop"):
         if importlib.util.find_spec(extra.partition(".")[0]) is not None:
             importlib.import_module(extra)
+    describe_commands(shard_machine())
     gc.freeze()
 
 

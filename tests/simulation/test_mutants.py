@@ -20,14 +20,12 @@ SEEDS = {name: found for name, found in FOUND_BY.items() if isinstance(found, in
 TESTS = {name: found for name, found in FOUND_BY.items() if isinstance(found, str)}
 
 # Applies each mutant in a fork of a process that has imported the package and started pytest, but collected no test.
-# pytest warns that it can't rewrite the package's assertions any more.
+# pytest warns that it can't rewrite the assertions of the imported plugins any more.
 WITH_MUTANTS = """
 import contextlib, gc, json, os, sys
 import hypothesis, pytest, pytest_asyncio.plugin, pytest_timeout, xdist.scheduler
 from aegis_replication.simulation.mutants import find
 quiet = ["-q", "-x", "--tb=native", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
-plugins = ["--disable-plugin-autoload", "-p", "pytest_asyncio.plugin", "-p", "pytest_timeout"]
-plugins += ["-p", "aegis_replication.testing"]
 tests, folder, applied = json.loads(sys.argv[1]), sys.argv[2], contextlib.ExitStack()
 
 class Copies:
@@ -42,7 +40,7 @@ class Copies:
             os.wait()
         os._exit(0)
 
-pytest.main([*quiet, *plugins, "--capture=sys", "--basetemp", os.path.join(folder, "tmp")], [Copies()])
+pytest.main([*quiet, "--capture=sys", "--basetemp", os.path.join(folder, "tmp")], [Copies()])
 sys.stdout.flush()
 os._exit(0)
 """
