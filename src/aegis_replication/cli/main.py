@@ -1,6 +1,8 @@
 """The start of `aegis`: find the command, run it, report errors in one line, and return the exit code."""
 
+import atexit
 import errno
+import gc
 import io
 import os
 import signal
@@ -67,6 +69,8 @@ _COMMANDS = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code (docs/reference/commands.md). `arguments` omits the program name."""
     words = list(sys.argv[1:] if arguments is None else arguments)
+    if arguments is None:
+        _tune_garbage_collector()
     debug = _take_debug(words)
     _end_on_sigterm()
     _make_printable()
@@ -129,6 +133,12 @@ def make_app() -> Any:
         if find_spec(f"aegis_replication.cli.{module}") is not None:
             app.command(f"aegis_replication.cli.{module}:{attribute}", name=name, help=text)
     return app
+
+
+def _tune_garbage_collector() -> None:
+    """Keep the garbage collector from visiting all modules during imports and at exit: a fifth of a short command."""
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
 
 
 def _end_on_sigterm() -> None:
