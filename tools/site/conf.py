@@ -1,10 +1,16 @@
 """The Sphinx configuration of the manual. `make site` builds the pages that stage.py has collected."""
 
+import builtins
+import functools
+import gc
 import re
+import sys
 import textwrap
 from typing import Any
 
+from docutils import nodes
 from markdown_it import MarkdownIt
+from sphinx import addnodes
 from sphinx.application import Sphinx
 
 import aegis_replication
@@ -29,6 +35,8 @@ html_title = f"{project} {release}"
 html_copy_source = False
 html_show_copyright = False
 
+gc.set_threshold(200_000, 10, 10)  # a build keeps most of its objects
+
 _MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
 
 
@@ -40,6 +48,44 @@ def render_docstring(_app: Sphinx, _what: str, _name: str, _object: Any, _option
         lines[:] = [".. raw:: html", "", *textwrap.indent(html, "   ").splitlines(), ""]
 
 
+def skip_search_for_standard_types(_app: Sphinx, tree: nodes.document) -> None:
+    """Keep Sphinx from searching all documented names for each `str` or `typing.Any` in a signature."""
+    for reference in tree.findall(addnodes.pending_xref):
+        module, _, name = reference["reftarget"].partition(".")
+        if module in (sys.stdlib_module_names if name else vars(builtins)):
+            reference.attributes.pop("refspecific", None)
+
+
+def sidebar_from_titles(app: Sphinx, _page: str, _template: str, context: dict[str, Any], _tree: Any) -> None:
+    """Build the sidebar from the pages' titles alone.
+
+    Otherwise Sphinx copies the contents of all pages, with every method of the API, for the sidebar of each page.
+    """
+    toctree = context["toctree"]
+
+    def toctree_of_titles(**options: Any) -> str:
+        contents, app.env.tocs = app.env.tocs, _titles(app)
+        try:
+            return toctree(**options)
+        finally:
+            app.env.tocs = contents
+
+    context["toctree"] = toctree_of_titles
+
+
+@functools.cache
+def _titles(app: Sphinx) -> dict[str, nodes.bullet_list]:
+    """Return each page's table of contents without its sections, unless the page has subpages."""
+    titles = {page: contents.deepcopy() for page, contents in app.env.tocs.items()}
+    for contents in titles.values():
+        if contents.next_node(addnodes.toctree) is None:
+            for title in contents.children:
+                del title[1:]
+    return titles
+
+
 def setup(app: Sphinx) -> None:
-    """Register this file's hook."""
+    """Register this file's hooks."""
+    app.connect("doctree-read", skip_search_for_standard_types)
+    app.connect("html-page-context", sidebar_from_titles, priority=400)  # before the theme's hook
     app.connect("autodoc-process-docstring", render_docstring)
