@@ -43,7 +43,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -67,16 +67,19 @@ $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
 	@touch $@
 
+install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) ## add the packages of the site and of the other test targets to .venv
+
+# --no-compile: only a small part of these packages is ever imported.
 $(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/acceptance.txt
+	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/acceptance.txt
 	@touch $@
 
 $(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/docs.txt
+	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/docs.txt
 	@touch $@
 
 $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/postgres.txt
+	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/postgres.txt
 	@touch $@
 
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
@@ -98,8 +101,7 @@ test-manual: install $(DOCS_INSTALLED) ## the tutorial and the examples for web 
 	$(BIN)/pytest tests/manual
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
-	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only' \
-		-W ignore::pytest.PytestAssertRewriteWarning
+	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only'
 
 test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
 	$(BIN)/pytest tests/browser
