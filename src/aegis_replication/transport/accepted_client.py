@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final, Protocol
 
@@ -26,7 +27,6 @@ from aegis_replication._core.protocol.wire import (
     split_packets,
 )
 from aegis_replication.errors import LimitExceeded, ProtocolError
-from aegis_replication.transport.base import ClientHandler
 from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
@@ -70,7 +70,7 @@ class AcceptingPort(Protocol):
     own: Hello
     peer_address: str  # for a peer that comes here by mistake
     limits: PortLimits
-    handler: ClientHandler
+    on_read: Callable[[int, Sequence[Request]], None]
     counts: Counter[str]
     report: Reporter
     large: LargeRequests
@@ -273,7 +273,7 @@ class AcceptedClient(WatchedProtocol):
             self._large.on_requests(requests, self._needed if self._rest and self._needed > LARGE_BYTES else 0)
         if requests:
             self._in_flight += len(requests)
-            self._port.handler.on_requests(self._number, requests)
+            self._port.on_read(self._number, requests)
             if self._in_flight > self._port.limits.requests_in_flight:
                 self.pause_or_resume()
         if error and not self._is_closing:

@@ -20,7 +20,7 @@ from aegis_replication._core.protocol.wire import (
     encode_hello,
 )
 from aegis_replication.errors import ProtocolError
-from aegis_replication.transport.base import PeerHandler
+from aegis_replication.transport.base import PeerHandler, PeerReadHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
@@ -41,6 +41,7 @@ class AcceptingPort(Protocol):
 
     own: Hello
     handler: PeerHandler
+    reader: PeerReadHandler | None
     counts: Counter[str]
     credentials: Credentials | None
 
@@ -154,9 +155,7 @@ class AcceptedPeer(WatchedProtocol):
                     return
                 data = b""  # what came after the handshake is in the buffer
             self.has_read = True
-            packets = self._packets.take(data, PIECE_BYTES)
-            self._port.counts["received"] += len(packets)
-            self._take(packets)
+            self._take(self._packets.take(data, PIECE_BYTES))
         except SpeaksHttp2 as error:
             self._on_http2(error)
         except MALFORMED as error:
@@ -176,22 +175,33 @@ class AcceptedPeer(WatchedProtocol):
             self.transport.write(http2_refusal())
 
     def _take(self, packets: list[bytes]) -> None:
-        """Hand messages to the node, and answer keepalives."""
-        on_peer_packet = self._port.handler.on_peer_packet
-        for packet in packets:
-            if self._is_closing:
-                return
-            kind = packet[0]
-            if len(packet) > SMALL_PACKET_BYTES and kind not in _LARGE_KINDS and kind != PIECE:
-                raise ProtocolError(f"a packet of kind {kind} with {len(packet):,} bytes")
-            if kind in MESSAGE_KINDS:
-                on_peer_packet(self.peer, kind, packet[1:])
-            elif kind == PIECE:
-                self._take_piece(packet)
-            elif kind == ALIVE:
-                self._answer_alive()
+        """Answer keepalives, and hand the messages to the node together, up to the first malformed packet."""
+        self._port.counts["received"] += len(packets)
+        messages: list[bytes] = []
+        try:
+            for packet in packets:
+                kind = packet[0]
+                if kind not in _LARGE_KINDS and kind != PIECE and len(packet) > SMALL_PACKET_BYTES:
+                    raise ProtocolError(f"a packet of kind {kind} with {len(packet):,} bytes")
+                if kind in MESSAGE_KINDS:
+                    messages.append(packet)
+                elif kind == PIECE:
+                    messages += self._take_piece(packet)
+                elif kind == ALIVE:
+                    self._answer_alive()
+                else:
+                    raise ProtocolError(f"packet kind {kind} is not valid between peers")
+        finally:
+            if self._port.reader is not None:
+                self._port.reader.on_peer_read(self.peer, messages)
             else:
-                raise ProtocolError(f"packet kind {kind} is not valid between peers")
+                self._pass_each(messages)
+
+    def _pass_each(self, messages: list[bytes]) -> None:
+        """Hand messages to a handler that takes one at a time, until this connection is closed."""
+        for packet in messages:
+            if not self._is_closing:
+                self._port.handler.on_peer_packet(self.peer, packet[0], packet[1:])
 
     def _shake_hands(self, data: bytes) -> bool:
         """Answer the handshake once it is complete. Returns whether packets may follow."""
@@ -219,21 +229,20 @@ class AcceptedPeer(WatchedProtocol):
         port.on_accepted(self, hello)
         return not self._is_closing
 
-    def _take_piece(self, packet: bytes) -> None:
-        """Add one more piece to a large packet, and hand it to the node if it is the last one."""
+    def _take_piece(self, packet: bytes) -> list[bytes]:
+        """Add one more piece to a large packet. Return that packet if it is complete, and otherwise no packets."""
         if len(packet) < 3 or packet[1] > 1:
             raise ProtocolError("an empty fragment of a packet")
         pieces, limit = self._pieces, self._port.own.limits.packet_bytes
         if len(pieces) + len(packet) - 2 > limit:
             raise ProtocolError(f"a fragmented packet has more than {limit:,} bytes")
         pieces += memoryview(packet)[2:]
-        if packet[1]:
-            kind = pieces[0]
-            if kind not in _LARGE_KINDS:
-                raise ProtocolError(f"a fragmented packet of kind {kind}")
-            body = bytes(memoryview(pieces)[1:])
-            self._pieces = bytearray()
-            self._port.handler.on_peer_packet(self.peer, kind, body)
+        if not packet[1]:
+            return []
+        if pieces[0] not in _LARGE_KINDS:
+            raise ProtocolError(f"a fragmented packet of kind {pieces[0]}")
+        self._pieces = bytearray()
+        return [bytes(pieces)]
 
     def _answer_alive(self) -> None:
         """Answer a keepalive, unless too many answers wait already."""

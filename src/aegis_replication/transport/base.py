@@ -104,6 +104,22 @@ class ClientPort(Protocol):
 
 
 @runtime_checkable
+class PeerReadHandler(Protocol):
+    """A PeerHandler that takes the packets of one read together, and may act on them before it returns."""
+
+    def on_peer_read(self, source: NodeId, packets: Sequence[bytes]) -> None:
+        """Handle packets from `source`. The first byte of each is its kind."""
+
+
+@runtime_checkable
+class ClientReadHandler(Protocol):
+    """A ClientHandler that may reply to requests before it returns."""
+
+    def on_client_read(self, connection: int, requests: Sequence[Request]) -> None:
+        """Handle all requests from one read, as `on_requests` does."""
+
+
+@runtime_checkable
 class ReportsOrigin(Protocol):
     """A ClientPort whose clients can tell clusters of one name apart."""
 

@@ -39,6 +39,8 @@ class PacketBuffer:
                 return []
             data = bytes(rest)
         packets, used = split_packets(data, limit)
+        if not rest and used == len(data):
+            return packets
         self._rest = rest = bytearray(memoryview(data)[used:])
         self._needed = LENGTH.size + LENGTH.unpack_from(rest)[0] if len(rest) >= LENGTH.size else LENGTH.size
         return packets

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -11,12 +12,13 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol.wire import (
     REPORTS_ORIGIN,
     Hello,
+    Request,
     encode_origin_notice,
     encode_settings_notice,
     with_settings,
 )
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
-from aegis_replication.transport.base import ClientHandler, Origin
+from aegis_replication.transport.base import ClientHandler, ClientReadHandler, Origin
 from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.large_requests import LargeRequests
@@ -80,6 +82,7 @@ class TcpClientPort:
         self.peer_address = peer_address  # for a peer that comes here by mistake
         self.counts: Counter[str] = Counter()
         self.handler: ClientHandler
+        self.on_read: Callable[[int, Sequence[Request]], None]
         self.report: Reporter
         self.connections: dict[int, AcceptedClient] = {}  # by number, after their handshake
         self.open_connections: set[AcceptedClient] = set()  # also those that shake hands still, or are turned away
@@ -98,6 +101,7 @@ class TcpClientPort:
         """Listen. Raises ConfigError when this node can't listen at its address."""
         loop = asyncio.get_running_loop()
         self.handler = handler
+        self.on_read = handler.on_client_read if isinstance(handler, ClientReadHandler) else handler.on_requests
         self.report = Reporter(f"node={self.own.node} port=clients", loop.time)
         accept = with_tls(partial(AcceptedClient, self), self.credentials, self.on_stranger)
         self._port = await listen(accept, self._listen, what="client address", backlog=1024)

@@ -23,7 +23,7 @@ from aegis_replication._core.protocol.wire import (
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.accepted_peer import AcceptedPeer
 from aegis_replication.transport.addresses import parse_address
-from aegis_replication.transport.base import PeerHandler
+from aegis_replication.transport.base import PeerHandler, PeerReadHandler
 from aegis_replication.transport.handshake import Refusal, fit_hello, peer_mismatch
 from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
 from aegis_replication.transport.kinds import TransportKind
@@ -82,6 +82,7 @@ class TcpPeerTransport:
         self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
         self.counts: Counter[str] = Counter()
         self.handler: PeerHandler
+        self.reader: PeerReadHandler | None = None  # the handler, if it takes whole reads
         self.report: Reporter
         self.accepted: dict[NodeId, AcceptedPeer] = {}  # the newest connection that each peer has dialed
         self.unidentified: dict[AcceptedPeer, None] = {}  # connections without a handshake yet, the oldest first
@@ -104,7 +105,7 @@ class TcpPeerTransport:
     async def start(self, handler: PeerHandler) -> None:
         """Listen, and dial every peer until `stop`. Raises ConfigError when this node can't listen at its address."""
         loop = asyncio.get_running_loop()
-        self.handler = handler
+        self.handler, self.reader = handler, handler if isinstance(handler, PeerReadHandler) else None
         self.report = Reporter(f"node={self.own.node} port=peers", loop.time)
         accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, port="peers")
         self._port = await listen(accept, self._listen, what="peer address", backlog=128)
@@ -174,11 +175,10 @@ class TcpPeerTransport:
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
         """Send one packet, its length first. It is dropped and counted when it can't be sent."""
-        link = self._links.get(target)
-        if link is None:
-            self.counts["to_nobody"] += 1
+        if target in self._links:
+            self._links[target].send(packet, bulk=bulk)
         else:
-            link.send(packet, bulk=bulk)
+            self.counts["to_nobody"] += 1
 
     def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
         """Send several packets, each paired with its bulk flag. Small packets share one write."""

@@ -204,6 +204,20 @@ class Leader(Role):
         elif progress.acknowledge(message.matched, state.now_ms):
             self._on_match(source, progress)
 
+    def is_redundant(self, source: NodeId, message: AppendReply) -> bool:
+        """Whether the reply only says that a follower which keeps up has the last entry, which is committed already.
+
+        Answers to heartbeats and rounds are never redundant, so leases and the quorum check don't depend on this.
+        """
+        state, progress = self.state, self.replication.progress.get(source)
+        return (
+            progress is not None
+            and progress.match < message.matched == state.log.committed == state.log.last_index
+            and message.round == progress.round
+            and message.matched != state.configurations.index
+            and self.leadership_transfer is None
+        )
+
     def _on_refusal(self, source: NodeId, progress: Progress, message: AppendReply) -> None:
         """Find out where the logs meet, and whether the follower has lost what it acknowledged."""
         if message.refused <= progress.match:

@@ -114,6 +114,11 @@ class Raft(ReplicaView):
             return
         self._deliver(source, message)
 
+    def is_redundant(self, source: NodeId, message: AppendReply) -> bool:
+        """Whether nothing depends on this acknowledgement until the next heartbeat."""
+        role = self._role
+        return type(role) is Leader and message.term == self._state.term and role.is_redundant(source, message)
+
     def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
         """Record the peer info of `node`, which is this node or a peer whose connection was accepted."""
         state = self._state

@@ -12,6 +12,7 @@ import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.bootstrap import PATIENCE, Bootstrap
+from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
@@ -202,6 +203,15 @@ class ReplicationEngine:
             self.open_objects().handle(event, self._effects)
         else:
             self._handlers[type(event)](event)
+
+    def can_wait(self, event: Received) -> bool:
+        """Whether a message has no consequences yet, so that it needs no turn before the next one that is due."""
+        message, replicas = event.message, self.replicas
+        return (
+            type(message) is AppendReply
+            and event.group in replicas
+            and replicas[event.group].raft.is_redundant(event.source, message)
+        )
 
     def take_effects(self) -> Effects:
         """Return all that the host is to do now; empty if there is nothing."""

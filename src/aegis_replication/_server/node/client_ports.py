@@ -15,7 +15,9 @@ from aegis_replication.transport.base import ClientPort, Origin
 class RequestHandler(Protocol):
     """The node interface that client ports use."""
 
-    def on_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> None:
+    def on_requests(
+        self, connection: ConnectionNumber, requests: Sequence[wire.Request], *, may_run_turn: bool = False
+    ) -> None:
         """Take the requests of one read from a client."""
 
     def on_client_gone(self, connection: ConnectionNumber) -> None:
@@ -33,6 +35,10 @@ class PortHandler:
     def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
         """Hand the requests of one read to the node."""
         self._node.on_requests(connection * self._count + self._position, requests)
+
+    def on_client_read(self, connection: int, requests: Sequence[wire.Request]) -> None:
+        """Hand the requests of one read to the node, which may reply within this call."""
+        self._node.on_requests(connection * self._count + self._position, requests, may_run_turn=True)
 
     def on_client_gone(self, connection: int) -> None:
         """Tell the node that a client has gone."""

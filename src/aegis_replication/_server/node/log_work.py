@@ -29,6 +29,7 @@ class LogWork:
     """Writes, flushes, marks and maintains the log of a running node.
 
     * `on_flushed(writes)` is called for writes that were still to be flushed when `write` returned, in their order.
+      It may call `write`.
     * `on_failed(error)` is called once if the disk fails. Nothing is written after that.
     * `on_capacity(event)` is called when the disk becomes full, and when it has space again. Writes that found no space
       wait here and are written then.
@@ -168,9 +169,7 @@ class LogWork:
             return
         try:
             pause = _PAUSE_SECONDS if self._storage.maintain() else 0.0
-            for writes, is_durable in self._backlog.retry():
-                if is_durable:
-                    self._on_flushed(writes)
+            flushed = [write for writes, is_durable in self._backlog.retry() if is_durable for write in writes]
             self._report_free_space()
         except Exception as error:
             self._on_failed(error)
@@ -179,6 +178,8 @@ class LogWork:
             pause = _FULL_PAUSE_SECONDS
         if pause:
             self.schedule_maintenance(pause)
+        if flushed:
+            self._on_flushed(flushed)
 
     def close(self) -> None:
         """End the flush helper. The end of a flush that is in progress isn't reported."""

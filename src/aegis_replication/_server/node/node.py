@@ -13,6 +13,7 @@ import msgspec
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
@@ -50,6 +51,7 @@ from aegis_replication._server.node.startup import (
     open_store,
 )
 from aegis_replication._server.node.turn_host import TurnHost
+from aegis_replication._server.node.turn_scheduler import TurnScheduler
 from aegis_replication._server.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
 from aegis_replication._server.observability.activity import NodeActivity
 from aegis_replication.errors import CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
@@ -109,6 +111,7 @@ class Node:
         self._loop: asyncio.AbstractEventLoop
         self._turn: Turn
         self._host: TurnHost
+        self._scheduler: TurnScheduler
         self._timer: TurnTimer
         self._log_work: LogWork
         self._snapshot_work: SnapshotWork
@@ -117,11 +120,6 @@ class Node:
         self._failed: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
 
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
-        # False after a failure, even before `stop` has run. The turn that failed may have lost a write on its way to
-        # the disk. The next turn would write a later one, and its `Persisted` would cover both.
-        self._may_take_turn = False
-        self._iterations_to_skip = 0  # of the event loop, before the next turn
-        self._is_turn_scheduled = False  # whether the event loop will call `_run_turn` without a timer
         self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._stopping: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
@@ -143,6 +141,9 @@ class Node:
         """
         self._loop = asyncio.get_running_loop()
         self._failed = self._loop.create_future()
+        self._scheduler = TurnScheduler(
+            self._loop, self._take_turn, self._fail, may_run_at_once=not self.options.transport_iterations
+        )
         self._timer = TurnTimer(self._loop, self._on_timer)
         self._log_work = LogWork(
             self.storage,
@@ -185,7 +186,7 @@ class Node:
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
-        self._phase, self._may_take_turn = Phase.RUNNING, True
+        self._phase, self._scheduler.is_open = Phase.RUNNING, True
         if state is not None:
             self._snapshot_work.use_store(state, self._on_store_changed, self._fail)
         try:
@@ -195,7 +196,7 @@ class Node:
             await self.peer_transport.start(self)
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
-            self._schedule_turn()
+            self._scheduler.schedule()
             await self._wait_for_states()
         except BaseException:  # mostly an address that is in use: close what is open already
             await self.stop()
@@ -232,7 +233,7 @@ class Node:
         Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping.
         """
         if self._phase is Phase.RUNNING:
-            self._phase, self._may_take_turn = Phase.STOPPED, False
+            self._phase, self._scheduler.is_open = Phase.STOPPED, False
             self._stopping = self._loop.create_task(self._stop())
         if self._stopping is not None:
             await asyncio.shield(self._stopping)
@@ -292,7 +293,7 @@ class Node:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
         if self._failed.done():
             return
-        self._may_take_turn = False
+        self._scheduler.is_open = False
         if self._loaded is not None and not self._loaded.done():
             self._failed.set_result(error)
             self._loaded.set_exception(error)  # `start` raises it, and stops
@@ -309,16 +310,33 @@ class Node:
     def on_peer_packet(self, source: NodeId, kind: int, body: bytes) -> None:
         """Take a packet from the peer `source`, whose identity the transport has checked."""
         try:
-            group, message = wire.decode_message(kind, body)
+            self._turn.from_peers.append(Received(source, *wire.decode_message(kind, body)))
         except ProtocolError as error:
-            self.protocol_errors += 1
-            if self.protocol_errors < 10 or self.protocol_errors % 1000 == 0:
-                log.warning(
-                    "node=%s peer=%s: dropped a packet: %s (%d so far)", self.id, source, error, self.protocol_errors
-                )
-            return
-        self._turn.from_peers.append(Received(source, group, message))
-        self._schedule_turn()
+            self._count_protocol_error(source, error)
+        self._scheduler.schedule()
+
+    def on_peer_read(self, source: NodeId, packets: Sequence[bytes]) -> None:
+        """Take all packets, each with its kind first, that one read from the peer `source` brought."""
+        needs_turn = False
+        for packet in packets:
+            try:
+                group, message = wire.decode_message(packet[0], packet[1:])
+            except ProtocolError as error:
+                self._count_protocol_error(source, error)
+                continue
+            event = Received(source, group, message)
+            self._turn.from_peers.append(event)
+            needs_turn = needs_turn or type(message) is not AppendReply or not self.engine.can_wait(event)
+        if needs_turn:
+            self._scheduler.on_input()
+
+    def _count_protocol_error(self, source: NodeId, error: ProtocolError) -> None:
+        """Count a packet that couldn't be decoded, and log the first ones."""
+        self.protocol_errors += 1
+        if self.protocol_errors < 10 or self.protocol_errors % 1000 == 0:
+            log.warning(
+                "node=%s peer=%s: dropped a packet: %s (%d so far)", self.id, source, error, self.protocol_errors
+            )
 
     def judge_peer(self, hello: wire.Hello) -> str:
         """Return why the sender of `hello` is refused, or "". The answer is kept for operators."""
@@ -332,12 +350,12 @@ class Node:
         # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
         if not wire.is_refused_as_second(hello):
             self._turn.from_peers.append(PeerRefused(hello.node, wire.read_peer_info(hello)))
-        self._schedule_turn()
+        self._scheduler.schedule()
 
     def on_peer_called(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` has connected to this node."""
         self._turn.from_peers.append(PeerConnected(hello.node, wire.read_peer_info(hello)))
-        self._schedule_turn()
+        self._scheduler.schedule()
 
     def on_peer_up(self, hello: wire.Hello) -> None:
         """Note that this node has connected to the sender of `hello`."""
@@ -347,12 +365,13 @@ class Node:
     def on_peer_down(self, peer: NodeId) -> None:
         """Note that the connection with `peer` ended."""
         self._turn.from_peers.append(PeerDisconnected(peer))
-        self._schedule_turn()
+        self._scheduler.schedule()
 
-    def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
+    def on_requests(self, connection: int, requests: Sequence[wire.Request], *, may_run_turn: bool = False) -> None:
         """Take all requests that one read from a client's connection brought.
 
-        Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn.
+        Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn,
+        which may run within this call if `may_run_turn` is true.
         """
         self.news.requests += len(requests)
         is_guarded = bool(self.guard.users)
@@ -369,7 +388,10 @@ class Node:
                 reply_all(self.client_ports, [(connection, chunk)])
             else:
                 self._turn.from_clients.append(Requested(connection, number, kind, group, body))
-        self._schedule_turn()
+        if may_run_turn:
+            self._scheduler.on_client_input()
+        else:
+            self._scheduler.schedule()
 
     def on_client_gone(self, connection: int) -> None:
         """Forget a client's connection."""
@@ -380,9 +402,9 @@ class Node:
     # They too are handled in the next turn: after the engine was told the time, and where an error ends the node.
 
     def _on_flushed(self, writes: Sequence[LogWrite]) -> None:
-        """Report in the next turn that `writes` are on the disk."""
+        """Report that `writes` are on the disk, in a turn that may run within this call."""
         self._turn.from_disk.extend([Persisted(write.group, write.number) for write in writes])
-        self._schedule_turn()
+        self._scheduler.on_input()
 
     def _on_snapshot_answer(self, event: Event) -> None:
         """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
@@ -399,30 +421,9 @@ class Node:
     def _queue_event(self, event: Event) -> None:
         """Handle `event` in the next turn."""
         self._turn.from_disk.append(event)
-        self._schedule_turn()
+        self._scheduler.schedule()
 
     # --- turns ---
-
-    def _schedule_turn(self) -> None:
-        """Have the event loop run a turn in its next iteration."""
-        if not self._is_turn_scheduled:
-            self._is_turn_scheduled = True
-            self._loop.call_soon(self._run_turn)
-
-    def _run_turn(self) -> None:
-        """Take a turn, unless the node has stopped. Any error in it ends the node."""
-        if self._iterations_to_skip:
-            self._iterations_to_skip -= 1
-            self._is_turn_scheduled = True
-            self._loop.call_soon(self._run_turn)
-            return
-        self._is_turn_scheduled = False
-        if not self._may_take_turn:
-            return
-        try:
-            self._take_turn()
-        except Exception as error:  # a failed disk or a broken invariant
-            self._fail(error)
 
     def _take_turn(self) -> None:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
@@ -433,14 +434,16 @@ class Node:
         if configurations.current is not self._followed:  # a follower's changes with events, a leader's with requests
             self._follow_rules()
         if turn.from_clients:
+            self._scheduler.count_requests(len(turn.from_clients))
             turn.take_requests(started_ms + _CLIENTS_MS_MAX)
             if configurations.current is not self._followed:
                 self._follow_rules()
         turn.carry_out()
         if turn.has_more:
-            self._schedule_turn()
+            self._scheduler.schedule()
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
-        self._timer.arm(min(self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS))
+        due, mark_due = self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS
+        self._timer.arm(due if due < mark_due else mark_due)
         if self._drain.has_begun:
             self._drain.end_if_transferred()
         if self._catalog_notifications is not None:
@@ -448,7 +451,7 @@ class Node:
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
-            self._iterations_to_skip = self.options.transport_iterations
+            self._scheduler.iterations_to_skip = self.options.transport_iterations
 
     def _follow_rules(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
@@ -460,7 +463,7 @@ class Node:
 
     def _on_timer(self, late_ms: float) -> None:
         """Run the turn that is due, and write a mark to the log if one is due."""
-        if not self._may_take_turn:
+        if not self._scheduler.is_open:
             return
         self.news.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
         if late_ms > self.options.config.heartbeat_interval_ms / 2:
@@ -473,8 +476,8 @@ class Node:
             return
         # If a turn is scheduled, it serves. A second one would schedule another, and long work, which always has more
         # to do, would take two turns in each iteration of the event loop from then on.
-        if not self._is_turn_scheduled:
-            self._run_turn()
+        if not self._scheduler.is_scheduled:
+            self._scheduler.run()
 
     def _warn_of_election(self, late_ms: float) -> None:
         """Warn that the event loop stalled for so long that the other voters may elect a new leader."""

@@ -46,11 +46,11 @@ async def test_no_turn_follows_the_one_that_failed(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(Turn, "carry_out", broken)
     turns: list[int] = []
     take_turn = node._take_turn
-    monkeypatch.setattr(node, "_take_turn", lambda: (turns.append(1), take_turn()))
+    monkeypatch.setattr(node._scheduler, "_take_turn", lambda: (turns.append(1), take_turn()))
 
-    node._schedule_turn()
-    node._run_turn()
-    node._run_turn()
+    node._scheduler.schedule()
+    node._scheduler.run()
+    node._scheduler.run()
     error = await node.wait_failed()
 
     assert str(error) == "an invariant of ours"
@@ -136,7 +136,7 @@ async def test_timers_that_are_due_during_long_work_add_no_turns_to_it(monkeypat
     """A node that loaded many keys took ever more turns in each round of the event loop, until it answered no probe."""
     node, _ = await started_node()
     monkeypatch.setattr(Turn, "has_more", property(lambda _: True))
-    node._schedule_turn()
+    node._scheduler.schedule()
 
     for _ in range(5):
         node._on_timer(0.0)

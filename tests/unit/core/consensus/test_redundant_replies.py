@@ -1,0 +1,47 @@
+"""A leader recognizes the acknowledgements that need no turn of their own."""
+
+import pytest
+
+from aegis_replication._core.consensus.messages import AppendReply
+from aegis_replication.log import Kind
+from tests.support.raft_replicas import replicating, settle, told
+
+
+def committed_without_c():
+    raft = replicating()
+    index = raft.propose(Kind.COMMANDS, b"").index
+    settle(raft)
+    assert not raft.is_redundant("b", AppendReply(raft.term, 0, index))
+    told(raft, "b", AppendReply(raft.term, 0, index))
+    return raft, AppendReply(raft.term, 0, index)
+
+
+def test_the_acknowledgement_of_a_committed_last_entry_is_redundant_and_has_no_output():
+    raft, reply = committed_without_c()
+
+    assert raft.is_redundant("c", reply)
+    raft.step("c", reply)
+
+    assert not raft.take_output()
+    assert not raft.is_redundant("c", reply), "an answer to a heartbeat counts for the quorum check"
+
+
+@pytest.mark.parametrize(
+    "event", [lambda raft: raft.propose(Kind.COMMANDS, b""), lambda raft: raft.transfer("c")], ids=["entry", "transfer"]
+)
+def test_an_acknowledgement_is_needed_while_the_leader_waits_for_the_follower(event):
+    raft, reply = committed_without_c()
+
+    event(raft)
+
+    assert not raft.is_redundant("c", reply)
+
+
+def test_a_new_round_a_later_term_and_a_stranger_are_not_redundant():
+    raft, reply = committed_without_c()
+    raft.read()
+    settle(raft)
+
+    assert not raft.is_redundant("c", AppendReply(raft.term, 1, reply.matched))
+    assert not raft.is_redundant("c", AppendReply(raft.term + 1, 0, reply.matched))
+    assert not raft.is_redundant("z", reply)

@@ -1,0 +1,67 @@
+"""A turn runs at once under light load, and serves several connections together under heavy load."""
+
+import asyncio
+
+import pytest
+
+from aegis_replication._server.node import turn_scheduler
+from aegis_replication._server.node.turn_scheduler import CALM_TURNS, TurnScheduler
+
+
+class Turns:
+    """A scheduler with a manual clock, and the number of requests that each turn took."""
+
+    def __init__(self, monkeypatch, may_run_at_once=True):
+        self.seconds, self.waiting, self.taken = 1.0, 0, []
+        self.during = lambda: None
+        monkeypatch.setattr(turn_scheduler, "now_seconds", lambda: self.seconds)
+        loop = asyncio.get_running_loop()
+        self.scheduler = TurnScheduler(loop, self.take, pytest.fail, may_run_at_once=may_run_at_once)
+        self.scheduler.is_open = True
+
+    def take(self):
+        if self.waiting:
+            self.scheduler.count_requests(self.waiting)
+        self.taken.append(self.waiting)
+        self.waiting = 0
+        self.during()
+
+    async def iteration(self, connections):
+        """Read one request from each connection. Return how many turns ran at once."""
+        self.seconds += 0.001
+        before = len(self.taken)
+        for _ in range(connections):
+            self.waiting += 1
+            self.scheduler.on_client_input()
+        at_once = len(self.taken) - before
+        await asyncio.sleep(0)
+        return at_once
+
+
+async def test_single_requests_run_at_once_and_concurrent_ones_share_turns(monkeypatch):
+    turns = Turns(monkeypatch)
+
+    light = [await turns.iteration(1) for _ in range(2)]
+    heavy = [await turns.iteration(64) for _ in range(3)]
+    light_again = [await turns.iteration(1) for _ in range(CALM_TURNS + 1)]
+
+    assert (light, heavy, light_again) == ([1, 1], [1, 0, 0], [0] * CALM_TURNS + [1])
+    assert turns.taken[:6] == [1, 1, 1, 63, 64, 64]
+
+
+async def test_input_during_a_turn_waits_for_the_next_iteration(monkeypatch):
+    turns = Turns(monkeypatch)
+    turns.during = turns.scheduler.on_input
+
+    turns.scheduler.on_input()
+    at_once, turns.during = len(turns.taken), lambda: None
+    await asyncio.sleep(0)
+
+    assert (at_once, len(turns.taken)) == (1, 2)
+
+
+async def test_turns_are_always_deferred_if_the_transport_needs_iterations(monkeypatch):
+    turns = Turns(monkeypatch, may_run_at_once=False)
+
+    assert await turns.iteration(1) == 0
+    assert turns.taken == [1]
