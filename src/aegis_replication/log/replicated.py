@@ -20,7 +20,7 @@ class ReplicatedLog:
     __slots__ = (
         "_ends",
         "_entries",
-        "_handed",
+        "handed_to",
         "_in_flight",
         "_written",
         "base",
@@ -63,8 +63,8 @@ class ReplicatedLog:
         # The same without a damaged entry among them. Falls only by truncation.
         self.durable: LogIndex = self._written
         self._update_durable()
-        # Highest index that was handed out for writing. Invariant: written <= handed <= last.
-        self._handed: LogIndex = self._written
+        # Highest index that was handed out for writing. Invariant: written <= handed_to <= last.
+        self.handed_to: LogIndex = self._written
         # Writes handed out and not yet durable: [write number, the highest index of it that is still this log's].
         self._in_flight: deque[list[int]] = deque()
 
@@ -172,10 +172,9 @@ class ReplicatedLog:
             expected += 1
             if entry.index <= self.base.index:
                 continue
-            held = self.term_at(entry.index)
-            if held == entry.term:
-                continue
-            if held is not None:
+            if entry.index <= self.last_index:
+                if self.term_at(entry.index) == entry.term:
+                    continue
                 self._truncate(entry.index)
             self._append(entry)
         return expected - 1
@@ -194,7 +193,7 @@ class ReplicatedLog:
         self.last_index = first - 1
         self._written = min(self._written, first - 1)
         self._forget_damage()
-        self._handed = min(self._handed, first - 1)
+        self.handed_to = min(self.handed_to, first - 1)
         for write in self._in_flight:  # what it wrote from here on is no longer this log's, even if the same id returns
             write[1] = min(write[1], first - 1)
 
@@ -212,21 +211,20 @@ class ReplicatedLog:
     @property
     def has_unwritten(self) -> bool:
         """Whether there are entries that `take_unwritten` has not returned yet."""
-        return self._handed < self.last_index or (
-            bool(self.damage.stages) and Stage.ARRIVED in self.damage.stages.values()
-        )
+        return self.handed_to < self.last_index or Stage.ARRIVED in self.damage.stages.values()
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
         """Return the new entries to write, as part of write `number` of this group."""
-        entries = tuple(self._entries[self._handed - self.base.index :])
-        self._handed = self.last_index
-        self._in_flight.append([number, self._handed])
+        entries = tuple(self._entries[self.handed_to - self.base.index :])
+        self.handed_to = self.last_index
+        self._in_flight.append([number, self.handed_to])
         return entries
 
     def on_written(self, number: int) -> None:
         """Advance the durable index after writes up to `number` were flushed, ignoring entries truncated since."""
         while self._in_flight and self._in_flight[0][0] <= number:
-            self._written = max(self._written, self._in_flight.popleft()[1])
+            if (written := self._in_flight.popleft()[1]) > self._written:
+                self._written = written
         if self.damage.stages:
             self.damage.on_written(number)
         self._update_durable()
@@ -294,7 +292,7 @@ class ReplicatedLog:
         self.base, self.base_stamp, self.first = last_gone.id, last_gone.stamp, index + 1
         self._written = max(self._written, index)
         self._forget_damage()
-        self._handed = max(self._handed, index)
+        self.handed_to = max(self.handed_to, index)
 
     def reset(self, base: EntryId, stamp: int) -> None:
         """Discard the whole log and restart after a snapshot whose last entry it does not contain (§7)."""
@@ -302,7 +300,7 @@ class ReplicatedLog:
         self._entries.clear()
         del self._ends[1:]
         self.base, self.base_stamp, self.first = base, stamp, base.index + 1
-        self.last_index = self.committed = self._written = self._handed = base.index
+        self.last_index = self.committed = self._written = self.handed_to = base.index
         self._forget_damage()
         for write in self._in_flight:
             write[1] = min(write[1], base.index)

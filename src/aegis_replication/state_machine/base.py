@@ -6,6 +6,7 @@ adapt these to the first two: they decode entries and deduplicate retried comman
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from aegis_replication.log import Entry, EntryId
@@ -219,6 +220,12 @@ def comparable_pieces(machine: Machine | CommandMachine) -> Iterator[bytes]:
     """
     pieces: Callable[[], Iterator[bytes]] = getattr(machine, "comparable_pieces", machine.freeze)
     return pieces()
+
+
+def stepwise_apply(machine: Machine) -> Callable[[Entry], Steps]:
+    """Return the function that does what `apply_in_steps` does for `machine`, without a generator in between."""
+    steps: Callable[[Entry], Steps] | None = getattr(machine, "apply_in_steps", None)
+    return steps or partial(apply_in_steps, machine)
 
 
 def apply_in_steps(machine: Machine, entry: Entry) -> Steps:

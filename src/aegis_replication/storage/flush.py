@@ -201,15 +201,14 @@ class Flusher:
 
     def count_inline_flush(self, elapsed_ms: float) -> None:
         """Record the duration of an inline flush. Start a helper if the policy switches to background flushes."""
-        self._record(elapsed_ms)
+        if (change := self._policy.record(elapsed_ms)) is not None:
+            self._log_change(change)
         if self._policy.mode == "aside" and self._helper is None and time.monotonic() >= self._try_at:
             self._start_helper()
 
-    def _record(self, elapsed_ms: float) -> None:
-        """Tell the policy how long a flush took, and log it if that changes how flushes are done."""
-        change = self._policy.record(elapsed_ms)
-        if change is not None:
-            log.warning("node=%s: %s", self._storage.identity.node, change)
+    def _log_change(self, change: str) -> None:
+        """Log that the policy has changed how flushes are done."""
+        log.warning("node=%s: %s", self._storage.identity.node, change)
 
     def start(self, done: Done) -> None:
         """Start a background flush of all writes so far; only one may run. The loop calls `done` at its end."""
@@ -245,7 +244,8 @@ class Flusher:
         if done is None:
             return
         if error is None:
-            self._record((time.monotonic() - self._started) * 1000.0)
+            if (change := self._policy.record((time.monotonic() - self._started) * 1000.0)) is not None:
+                self._log_change(change)
             self._storage.end_flush(self._position)
         done(error)
 

@@ -67,7 +67,7 @@ class FlushPolicy:
         window.append(elapsed_ms)
         if elapsed_ms > LIMIT_MS:
             self._over += 1
-        if len(window) > _WINDOW and window.popleft() > LIMIT_MS:
+        if self._since_change > _WINDOW and window.popleft() > LIMIT_MS:
             self._over -= 1
         self._streak = self._streak + 1 if elapsed_ms > TYPICAL_LIMIT_MS else 0
         if not self.can_change:
@@ -77,7 +77,7 @@ class FlushPolicy:
                 return self._change("aside", f"a flush took {elapsed_ms:.0f} ms, the limit is {self.stall_ms:.0f} ms")
             if self._streak >= _STREAK:
                 return self._change("aside", f"{_STREAK} flushes in a row took over {TYPICAL_LIMIT_MS:.0f} ms")
-            if len(window) >= _ENOUGH and self._over * 100 > len(window):
+            if self._over and len(window) >= _ENOUGH and self._over * 100 > len(window):
                 return self._change("aside", f"more than 1 in 100 flushes took over {LIMIT_MS:.0f} ms")
         elif self._since_change >= self._calm_needed and self._over * 100 <= len(window) and not self._streak:
             self._calm_needed = min(2 * self._calm_needed, _CALM_MAX)

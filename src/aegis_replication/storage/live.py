@@ -97,10 +97,9 @@ class LiveRecords:
 
     def of(self, group: GroupId) -> GroupRecords:
         """Return the records of a group. A new group has none."""
-        records = self.groups.get(group)
-        if records is None:
-            records = self.groups[group] = GroupRecords()
-        return records
+        if group not in self.groups:
+            self.groups[group] = GroupRecords()
+        return self.groups[group]
 
     def forget(self, group: GroupId) -> None:
         """Count all records of a group as no longer needed."""

@@ -18,6 +18,7 @@ from aegis_replication.storage.preallocation import Preallocation
 from aegis_replication.storage.records import (
     CARRIED,
     END_BYTES,
+    HEADER_BYTES,
     Body,
     GoneBody,
     HardStateBody,
@@ -28,7 +29,6 @@ from aegis_replication.storage.records import (
     encode_body,
     offset_of,
     pack_header,
-    padding,
     position_of,
     record_bytes,
     segment_of,
@@ -170,8 +170,9 @@ class Wal:
         After DiskFull the next call must be made with the same writes. It continues where this one stopped. Raises
         LimitExceeded, with nothing written, for an entry that is larger than a segment.
         """
-        self.check_alive()
-        with self._writing:
+        if self._failure is not None:
+            raise DiskFailed(self._failure)
+        try:
             if not self._is_gathered:
                 self.room.prepare(writes, self.current.id, self._offset, self._limit)
                 for write in writes:
@@ -179,6 +180,9 @@ class Wal:
                 self._is_gathered = True
             self.write_gathered(durable=durable)
             self._is_gathered = False
+        except BaseException:
+            with self._writing:  # entered only after an error, because every write passes here
+                raise
 
     def _append(self, write: LogWrite) -> None:
         """Gather the records of one group's write, and note where each will stand."""
@@ -212,21 +216,18 @@ class Wal:
 
     def append_record(self, type_: int, body: bytes, body_checksum: int, flags: int = 0) -> Place:
         """Gather one record, in the next segment if the current one has no space for it, and return its place."""
-        size = record_bytes(len(body))
-        if self._offset + size > self._limit:
+        body_bytes = len(body)
+        size = record_bytes(body_bytes)
+        if self._offset + size > self._limit and type_ != RecordType.END:  # the limit leaves space for that record
             self._enter_next_segment()
         position = self.current.id << 32 | self._offset
-        self._gather(position, type_, body, body_checksum, flags)
-        self._offset += size
-        return position, size
-
-    def _gather(self, position: Position, type_: int, body: bytes, body_checksum: int, flags: int) -> None:
-        """Add a record's header, body and padding to the buffers."""
         header, self._last_checksum = pack_header(
             self._seed, position, type_, flags, self._flushed, self._last_checksum, body, body_checksum
         )
         self._last_type = type_
-        self._buffers += (header, body, padding(len(body)))
+        self._buffers += (header, body, bytes(size - HEADER_BYTES - body_bytes))
+        self._offset += size
+        return position, size
 
     def _enter_next_segment(self) -> None:
         """End the current segment with a record that says so, and continue in the next. A record never lies in two.
@@ -235,8 +236,7 @@ class Wal:
         """
         if not self.room.ready:
             self.room.prepare_next(self.current.id)
-        self._gather(self.end, RecordType.END, b"", 0, 0)
-        self._offset += END_BYTES
+        self.append_record(RecordType.END, b"", 0)
         self._unwritten.append((self.current, self._buffers_start, self._buffers))
         self._buffers = []
         segment = self.room.ready.popleft()

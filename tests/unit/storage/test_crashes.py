@@ -348,14 +348,15 @@ def test_mutant_a_durable_handle_is_trusted_for_earlier_writes(monkeypatch: pyte
 
 def test_mutant_flushed_before_says_what_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a record claims more than was flushed, an unfinished write looks like damage, and the node doesn't start."""
-    gather = Wal._gather
+    append_record = Wal.append_record
 
-    def boast(self: Wal, *arguments: Any) -> None:
+    def boast(self: Wal, *arguments: Any) -> Any:
         self._flushed, honest = self.end, self._flushed
-        gather(self, *arguments)
+        place = append_record(self, *arguments)
         self._flushed = honest
+        return place
 
-    monkeypatch.setattr(Wal, "_gather", boast)
+    monkeypatch.setattr(Wal, "append_record", boast)
 
     assert "CorruptRecord" in violations_of("boasting")
 

@@ -120,7 +120,7 @@ class Follower(Role):
             return
         log = self.state.log
         self.owes_acknowledgement = log.durable < self.verified
-        if self.state.leader is not None and min(self.verified, log.durable) > self.acknowledged:
+        if self.state.leader is not None and self.acknowledged < self.verified and self.acknowledged < log.durable:
             self._acknowledge(self.state.leader)
 
     def _follow(self, leader: NodeId) -> bool:
@@ -140,7 +140,8 @@ class Follower(Role):
 
     def _acknowledge(self, leader: NodeId) -> None:
         """Tell `leader` the highest round seen, and how much of its log this disk holds."""
-        matched = min(self.verified, self.state.log.durable)
+        durable = self.state.log.durable
+        matched = durable if durable < self.verified else self.verified
         if matched > self.acknowledged:
             self.acknowledged = matched
         # `matched` is durable already, so nothing but the term may have to wait for the disk.

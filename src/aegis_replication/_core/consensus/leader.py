@@ -209,11 +209,11 @@ class Leader(Role):
 
         Answers to heartbeats and rounds are never redundant, so leases and the quorum check don't depend on this.
         """
-        state, progress = self.state, self.replication.progress.get(source)
+        state, followers = self.state, self.replication.progress
         return (
-            progress is not None
-            and progress.match < message.matched == state.log.committed == state.log.last_index
-            and message.round == progress.round
+            source in followers
+            and followers[source].match < message.matched == state.log.committed == state.log.last_index
+            and message.round == followers[source].round
             and message.matched != state.configurations.index
             and self.leadership_transfer is None
         )
@@ -324,8 +324,9 @@ class Leader(Role):
             asked = contact.responders or contact.rounds
         commit = self.state.log.committed if self.leadership_transfer is None else self._told_commit
         self.replication.send(commit, contact.round, is_heartbeat_due=is_heartbeat_due, asked=asked)
-        if asked:
-            contact.confirm_reads()  # a single voter needs nobody else
+        configuration = self.state.configurations.current
+        if asked and (configuration.lease_ms or len(configuration.voters) == 1):
+            contact.confirm_reads()  # a single voter needs nobody else, and a lease may count newer acknowledgements
         if self.leadership_transfer is not None:
             self._send_timeout_now(self.leadership_transfer)
         return None

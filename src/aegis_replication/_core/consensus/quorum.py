@@ -1,6 +1,7 @@
 """Quorum arithmetic (Raft §5.3; joint consensus: thesis §4.3)."""
 
 from collections.abc import Collection, Mapping
+from itertools import repeat
 from typing import Final
 
 from aegis_replication._base.ids import LogIndex, NodeId
@@ -21,7 +22,7 @@ def committed(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) ->
     """
     if not voters:
         return NO_LIMIT
-    held = sorted([matches.get(voter, 0) for voter in voters], reverse=True)
+    held = sorted(map(matches.get, voters, repeat(0)), reverse=True)
     return held[len(held) // 2]  # as many as a majority hold at least this: majority(n) - 1 is n // 2
 
 

@@ -96,8 +96,8 @@ class Raft(ReplicaView):
             state.founding.tick(state.now_ms, state.config.election_timeout_max_ms)
             if self._first_configuration is not None and state.founding.may_begin(state.now_ms):
                 self._make_first_entry()
-        if state.now_ms >= self._role.deadline_ms:
-            self._change_role(self._role.on_deadline())
+        if state.now_ms >= self.current_role.deadline_ms:
+            self._change_role(self.current_role.on_deadline())
         if state.state_damage or state.log.damage.stages:
             self.repair.ask()
 
@@ -116,7 +116,7 @@ class Raft(ReplicaView):
 
     def is_redundant(self, source: NodeId, message: AppendReply) -> bool:
         """Whether nothing depends on this acknowledgement until the next heartbeat."""
-        role = self._role
+        role = self.current_role
         return type(role) is Leader and message.term == self._state.term and role.is_redundant(source, message)
 
     def on_introduction(self, node: NodeId, introduction: PeerInfo) -> None:
@@ -131,17 +131,17 @@ class Raft(ReplicaView):
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
         self._state.peer_infos.pop(peer, None)
-        self._change_role(self._role.on_peer_disconnected(peer))
+        self._change_role(self.current_role.on_peer_disconnected(peer))
 
     def on_refused(self) -> None:
         """Record that a peer identified itself and refused this node's connection."""
-        self._role.on_refused()
+        self.current_role.on_refused()
 
     # --- input: the catalog, for a shard ---
 
     def set_config(self, config: RaftConfig) -> None:
         """Apply new limits and timeouts. A deadline that is already set doesn't change."""
-        self._state.config = config
+        self.config = self._state.config = config
 
     def listen_to_all(self) -> None:
         """Accept messages from all connected nodes: all members may have changed while this replica was down."""
@@ -160,8 +160,8 @@ class Raft(ReplicaView):
 
     def stand_soon(self, delay_ms: float) -> None:
         """Start an election within `delay_ms` if no leader is known. Used for a new group that clients wait for."""
-        if isinstance(self._role, Follower) and self._state.leader is None:
-            self._role.deadline_ms = min(self._role.deadline_ms, self._state.now_ms + delay_ms)
+        if isinstance(self.current_role, Follower) and self._state.leader is None:
+            self.current_role.deadline_ms = min(self.current_role.deadline_ms, self._state.now_ms + delay_ms)
 
     def announce_commit(self) -> None:
         """If this replica leads, tell the followers the commit index now rather than with the next heartbeat."""
@@ -224,15 +224,15 @@ class Raft(ReplicaView):
         Raises NotLeader if no leader is known. If a follower loses its leader, its reads are listed in
         `Output.lost_reads`.
         """
-        if not isinstance(self._role, Follower) or self._state.leader is None:
+        if not isinstance(self.current_role, Follower) or self._state.leader is None:
             return self.read()
         self._ticket += 1
-        self._role.read(self._ticket)
+        self.current_role.read(self._ticket)
         return self._ticket
 
     def _leader_role(self) -> Leader:
         """This replica's role as leader. Raises NotLeader."""
-        role = self._role
+        role = self.current_role
         if type(role) is not Leader:
             raise NotLeader(self._state.group, self._state.leader)
         return role
@@ -243,7 +243,7 @@ class Raft(ReplicaView):
         """Record that write `number` and all earlier writes are durable."""
         for message in self._state.on_persisted(number):
             self._deliver(self._state.node, message)
-        self._role.on_persisted()
+        self.current_role.on_persisted()
 
     def on_room_changed(self, room_bytes: int | None) -> None:
         """Record that this node's disk is full and has space for only `room_bytes` of entries; None: it isn't full."""
@@ -255,7 +255,7 @@ class Raft(ReplicaView):
 
     def on_snapshot_stored(self, source: NodeId, snapshot: EntryId, next_offset: int) -> None:
         """Request the chunk at `next_offset`, after the previous chunk from `source` was stored or rejected."""
-        role = self._role
+        role = self.current_role
         if isinstance(role, Follower) and source == self._state.leader:
             role.on_chunk_stored(snapshot, next_offset)
 
@@ -269,8 +269,8 @@ class Raft(ReplicaView):
             state.on_contradiction(meta.index, source)
             return False
         is_newer = compaction.install(state, source, meta)
-        if isinstance(self._role, Follower) and source == state.leader:
-            self._role.on_installed(meta.id)
+        if isinstance(self.current_role, Follower) and source == state.leader:
+            self.current_role.on_installed(meta.id)
         return is_newer
 
     # --- input: this node's machine ---
@@ -295,7 +295,7 @@ class Raft(ReplicaView):
     def _decline_leadership(self, why: str) -> None:
         """Leave it to others to lead. A candidate stops too: it could win the election that it has begun."""
         self._state.is_halted = True
-        if not isinstance(self._role, Follower):
+        if not isinstance(self.current_role, Follower):
             self._change_role(to_follower(None, why))
 
     def on_state_damaged(self, what: str) -> None:
@@ -307,7 +307,7 @@ class Raft(ReplicaView):
     def take_output(self) -> Output:
         """Return and clear the pending output: messages, a write, entries to apply, and reads to serve."""
         state = self._state
-        if type(self._role) is Leader and (transition := self._role.before_output()) is not None:
+        if type(self.current_role) is Leader and (transition := self.current_role.before_output()) is not None:
             self._change_role(transition)
         output = state.output
         output.write = state.take_write()
@@ -320,8 +320,8 @@ class Raft(ReplicaView):
             if state.configurations.has_several:
                 state.forget_configurations(ready)
                 state.forget_strangers()
-                if isinstance(self._role, Leader):
-                    self._role.on_members_forgotten()
+                if isinstance(self.current_role, Leader):
+                    self.current_role.on_members_forgotten()
         state.output = Output()
         return output
 
@@ -340,7 +340,7 @@ class Raft(ReplicaView):
             if message.pre:
                 return True  # it names a term, nobody has entered it
             if not message.force and (
-                voting.holds_votes(state) or (state.config.check_quorum and self._role.has_fresh_leader())
+                voting.holds_votes(state) or (state.config.check_quorum and self.current_role.has_fresh_leader())
             ):
                 return False  # whoever doesn't hear our leader must not unseat it (§6); a leader may have a lease
         elif isinstance(message, VoteReply):
@@ -367,11 +367,11 @@ class Raft(ReplicaView):
 
     def _deliver(self, source: NodeId, message: Message) -> None:
         """Let this role answer a message of its own term. One that it has no handler for may be part of a repair."""
-        handler = self._role.handlers.get(type(message))
-        if handler is None:
-            self.repair.step(self._role, source, message)
+        role = self.current_role
+        if type(message) not in role.handlers:
+            self.repair.step(role, source, message)
             return
-        transition = handler(self._role, source, message)
+        transition = role.handlers[type(message)](role, source, message)
         if transition is not None:
             self._change_role(transition)
             if transition.redeliver:
@@ -384,7 +384,7 @@ class Raft(ReplicaView):
         """
         state = self._state
         while transition is not None:
-            old = self._role
+            old = self.current_role
             before = (state.role_name, state.term, state.leader)
             lost = old.leave()
             if term > state.term:
@@ -394,7 +394,7 @@ class Raft(ReplicaView):
             if isinstance(old, Follower) and transition.role == FOLLOWER and transition.leader is None:
                 # Only a leader's message or a granted vote resets the election timer (Figure 2, Followers).
                 role.deadline_ms = old.deadline_ms
-            self._role, self.is_leader = role, type(role) is Leader
+            self.current_role, self.is_leader = role, type(role) is Leader
             state.role_name = role.name
             next_transition = role.enter(transition)
             if before != (state.role_name, state.term, state.leader):

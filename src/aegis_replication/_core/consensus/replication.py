@@ -99,8 +99,8 @@ class Replication:
                 )
             state.send(peer, AppendEntries(state.term, previous, commit, round_, entries))
             is_sent = True
-            size_bytes = sum([len(entry.frame) for entry in entries])
-            progress.on_sent(previous.index + len(entries), size_bytes, state.now_ms)
+            last = entries[-1].index if entries else previous.index
+            progress.on_sent(last, log.bytes_between(previous.index, last), state.now_ms)
         return is_sent
 
     def _send_heartbeat(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> None:

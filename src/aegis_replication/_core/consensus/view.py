@@ -17,11 +17,13 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 class ReplicaView:
     """The readable half of `Raft`."""
 
-    __slots__ = ("_role", "_state", "configurations", "group", "is_leader", "log", "node")
+    __slots__ = ("_state", "config", "configurations", "current_role", "group", "is_leader", "log", "node")
 
     def __init__(self, state: ReplicaState, role: Role) -> None:
         self._state = state
-        self._role = role
+        # The object that handles messages and timeouts in the current role.
+        self.current_role = role
+        self.config: RaftConfig = state.config
         self.node: NodeId = state.node
         self.group: GroupId = state.group
         self.log: ReplicatedLog = state.log
@@ -31,11 +33,6 @@ class ReplicaView:
         self.is_leader = isinstance(role, Leader)
 
     # --- term and role ---
-
-    @property
-    def config(self) -> RaftConfig:
-        """This replica's settings."""
-        return self._state.config
 
     @property
     def term(self) -> Term:
@@ -58,30 +55,25 @@ class ReplicaView:
         return self._state.role_name
 
     @property
-    def current_role(self) -> Role:
-        """The object that holds the state of the current role. Used for invariant checks and status reports."""
-        return self._role
-
-    @property
     def leadership_transfer(self) -> LeadershipTransfer | None:
         """The leadership transfer in progress, or None."""
-        return self._role.leadership_transfer if isinstance(self._role, Leader) else None
+        return self.current_role.leadership_transfer if isinstance(self.current_role, Leader) else None
 
     @property
     def may_propose(self) -> bool:
         """Whether this replica is the leader and currently accepts proposals."""
-        return type(self._role) is Leader and self._role.leadership_transfer is None
+        return type(self.current_role) is Leader and self.current_role.leadership_transfer is None
 
     @property
     def may_reconfigure(self) -> bool:
         """Whether this replica leads, and may append a configuration now."""
-        role = self._role
+        role = self.current_role
         return isinstance(role, Leader) and role.leadership_transfer is None and not role.membership.change_refusal()
 
     @property
     def deadline_ms(self) -> float:
         """The latest time at which `Raft.tick` must be called."""
-        return self._role.deadline_ms
+        return self.current_role.deadline_ms
 
     @property
     def dropped(self) -> int:
@@ -146,7 +138,7 @@ class ReplicaView:
     @property
     def lease_until_ms(self) -> float:
         """The time, by this node's clock, until which no other replica can lead; in the past if there is no lease."""
-        return self._role.contact.lease_until_ms if isinstance(self._role, Leader) else NEVER
+        return self.current_role.contact.lease_until_ms if isinstance(self.current_role, Leader) else NEVER
 
     def fresh_until_ms(self, age_ms: float, applied: LogIndex) -> float:
         """Return until when the state at `applied` has every write that was acknowledged more than `age_ms` earlier."""

@@ -6,7 +6,7 @@ It finds the replica that an event is for, and knows what all groups of the node
 from collections.abc import Callable, Mapping
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, Final  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, ClassVar, Final  # noqa: TID251  # objects are imported at first use
 
 import msgspec
 
@@ -19,7 +19,7 @@ from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.comparison import DigestPace
-from aegis_replication._core.replica.effects import Effects, no_effects
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
     ChunkStored,
@@ -82,6 +82,8 @@ class ReplicationEngine:
         "replicas",
     )
 
+    is_sharded: ClassVar[bool] = False
+
     def __init__(
         self, *, node: NodeId, groups: Mapping[GroupId, GroupSpec], random: Random, now_ms: float, remember: int = 0
     ) -> None:
@@ -113,7 +115,7 @@ class ReplicationEngine:
         # The peers that know a later configuration and refuse this node.
         self._refusers: set[NodeId] = set()
         self.recorder = Recorder(remember)
-        self._effects = no_effects()
+        self._effects = Effects()
         self._wall_clock = SteadyWallClock()
         # The replicas that had an event since the last `take_effects`, or have more to do.
         self._dirty: dict[GroupId, Replica] = dict(self.replicas)
@@ -216,11 +218,12 @@ class ReplicationEngine:
     def take_effects(self) -> Effects:
         """Return all that the host is to do now; empty if there is nothing."""
         effects = self._effects
-        self._effects = no_effects()
+        self._effects = Effects()
         dirty = self._dirty
         if dirty:
             self._dirty = {}
-            for group, replica in dirty.items():
+            for group in dirty:
+                replica = dirty[group]
                 try:
                     if replica.collect(effects):
                         self._dirty[group] = replica
@@ -231,7 +234,8 @@ class ReplicationEngine:
                     self._dirty[group] = replica
                 if replica is not self.home and (due_ms := replica.deadline_ms) < self._others_due_ms:
                     self._others_due_ms = due_ms
-            self._after_collect(dirty, effects)
+            if self.is_sharded:
+                self._after_collect(dirty, effects)
             has_new_members = self.home.has_new_members
             if not self.has_log and any(replica.raft.log.last_index > 1 for replica in dirty.values()):
                 self._end_bootstrap()
@@ -246,7 +250,7 @@ class ReplicationEngine:
         return effects
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
-        """Hook for node-wide work after the replicas in `collected` have run. Does nothing by default."""
+        """Do the node-wide work of a sharded engine after the replicas in `collected` have run."""
 
     def release_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
@@ -383,7 +387,7 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if not isinstance(event.message, _NOT_FOR_REPLICAS) and (replica := self._replica(event.group)):
+        if type(event.message) not in _NOT_FOR_REPLICAS and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:

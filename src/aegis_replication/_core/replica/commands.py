@@ -20,7 +20,7 @@ from aegis_replication._core.replica.stamps import StampClock
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.log import Entry, Kind
-from aegis_replication.state_machine.base import DurableMachine, Machine, Steps, apply_in_steps, finish
+from aegis_replication.state_machine.base import DurableMachine, Machine, Steps, finish, stepwise_apply
 
 _QUICK_COMMIT_MS: Final = 3.0
 """If commits take longer than this on average, two entries may be on their way at once."""
@@ -43,6 +43,7 @@ class Commands:
     """The commands of one group on this node, and how far the machine has applied them."""
 
     __slots__ = (
+        "_apply_in_steps",
         "_commit_ms",
         "_comparison",
         "_limits",
@@ -77,6 +78,7 @@ class Commands:
     ) -> None:
         self._waits = waits
         self._raft, self._machine, self._limits = raft, machine, limits
+        self._apply_in_steps = stepwise_apply(machine)
         self._snapshots, self._comparison = snapshots, comparison
         self.intake = Intake(raft, limits)
         self.proposals = ProposalCounts()
@@ -173,7 +175,7 @@ class Commands:
             if entry.kind == Kind.COMMANDS:
                 steps = self.unfinished_entry
                 if steps is None:
-                    steps, budget = apply_in_steps(self._machine, entry), budget - entry.count
+                    steps, budget = self._apply_in_steps(entry), budget - entry.count
                 try:
                     while True:
                         budget -= next(steps)

@@ -109,14 +109,14 @@ class Effects(msgspec.Struct):
     Messages may be sent immediately, because none depends on unflushed data. One flush covers all writes.
     """
 
-    messages: list[tuple[NodeId, GroupId, PeerMessage]]
-    writes: list[LogWrite]
-    replies: list[Reply]
-    snapshot_requests: list[SnapshotRequest]
-    changes: list[RoleChanged]
-    configurations: list[ConfigurationChanged]
-    news: list[NodeEvent]  # what else happened, for observers of this node
-    leased: list[LeasedReplies]  # for ReplicationEngine.release_leased, with a clock read after these effects came
+    messages: list[tuple[NodeId, GroupId, PeerMessage]] = []
+    writes: list[LogWrite] = []
+    replies: list[Reply] = []
+    snapshot_requests: list[SnapshotRequest] = []
+    changes: list[RoleChanged] = []
+    configurations: list[ConfigurationChanged] = []
+    news: list[NodeEvent] = []  # what else happened, for observers of this node
+    leased: list[LeasedReplies] = []  # for ReplicationEngine.release_leased, with a clock read after these effects
     peer_addresses: dict[NodeId, str] | None = None  # of all other nodes ("": as at start); None: no change
 
     def __bool__(self) -> bool:
@@ -131,8 +131,3 @@ class Effects(msgspec.Struct):
             or self.leased
             or self.peer_addresses is not None
         )
-
-
-def no_effects() -> Effects:
-    """Return an empty batch of effects."""
-    return Effects([], [], [], [], [], [], [], [])

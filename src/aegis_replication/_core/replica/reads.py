@@ -159,9 +159,14 @@ class Reads:
 
     def _forget(self, queries: Sequence[Query]) -> list[Caller]:
         """Stop counting `queries`, and return their callers."""
-        self.count -= len(queries)
-        self._bytes -= sum(len(query) for _, query in queries)
+        self._release(queries)
         return [caller for caller, _ in queries]
+
+    def _release(self, queries: Sequence[Query]) -> None:
+        """Stop counting `queries` against the limits."""
+        for _, query in queries:
+            self.count -= 1
+            self._bytes -= len(query)
 
     def ask_raft(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
         """Ask Raft to confirm this turn's reads, and answer those for which the state is fresh enough.
@@ -287,7 +292,7 @@ class Reads:
                 reply_results((caller,), (result,), replies)
             served += 1
             left_bytes -= _REPLY_BYTES + len(replies[-1][1])
-        self._forget(queries[: served + len(waiting)])
+        self._release(queries[: served + len(waiting)])
         for position in reversed(waiting):
             del queries[position]
         return served, left_bytes

@@ -232,7 +232,7 @@ class Replica:
     @property
     def deadline_ms(self) -> float:
         """When the engine must call `collect` at the latest, although no event came."""
-        due_ms = self.raft.deadline_ms
+        due_ms = self.raft.current_role.deadline_ms
         if self._coordination_due_ms < due_ms:
             due_ms = self._coordination_due_ms
         if self.comparison.resume_ms < due_ms:

@@ -60,6 +60,6 @@ class StampClock:
 
     def advance(self, now_ms: float, least_ms: int) -> int:
         """Return the time for a stamp: at least `least_ms`, and later than at the last call if time has passed."""
-        self._ms = max(self._ms + SLOWED * (now_ms - self._at_ms), least_ms)
-        self._at_ms = now_ms
+        slowed_ms = self._ms + SLOWED * (now_ms - self._at_ms)
+        self._ms, self._at_ms = least_ms if least_ms > slowed_ms else slowed_ms, now_ms
         return int(self._ms)

@@ -75,6 +75,8 @@ class ShardedEngine(ReplicationEngine):
         "manager",
     )
 
+    is_sharded = True
+
     def __init__(
         self,
         *,

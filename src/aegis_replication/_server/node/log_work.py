@@ -21,7 +21,8 @@ from aegis_replication.storage.flush import Flusher
 log = logging.getLogger("aegis.node")
 
 _PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
-_GATHER_SECONDS = 0.01  # from an inline write to the next step of maintenance, which then serves many writes
+_GATHER_SECONDS = 0.01  # from a write to the next step of maintenance, which then serves many writes
+_GATHER_SECONDS_MAX = 0.08  # the delay doubles up to this while the steps find nothing to do
 _FULL_PAUSE_SECONDS = 0.5  # until a full disk is checked again
 
 
@@ -55,6 +56,7 @@ class LogWork:
         # Whether the last record is a mark. A recovered log may end without one.
         self._is_marked = False
         self._is_maintenance_scheduled = False
+        self._gather_seconds = _GATHER_SECONDS
         self._is_open = True
         # The writes in the running background flush, or None if there is none. Empty if it covers only a mark.
         self._flushing: Sequence[LogWrite] | None = None
@@ -65,7 +67,7 @@ class LogWork:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
         self._is_marked = False
         if not self._is_maintenance_scheduled:
-            self.schedule_maintenance(_GATHER_SECONDS if self._flusher.is_inline else 0.0)
+            self._schedule_after_write()
         try:
             return self._backlog.write(writes)
         finally:
@@ -118,7 +120,7 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_in_background()
-        self.schedule_maintenance()  # segments may have waited for this flush
+        self._schedule_after_write()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 
@@ -162,6 +164,11 @@ class LogWork:
             else:
                 self._loop.call_soon(self._maintain)
 
+    def _schedule_after_write(self) -> None:
+        """Schedule maintenance after a write or a flush. With background flushes, only idle maintenance is delayed."""
+        is_delayed = self._gather_seconds == _GATHER_SECONDS_MAX or self._flusher.is_inline
+        self.schedule_maintenance(self._gather_seconds if is_delayed else 0.0)
+
     def _maintain(self) -> None:
         """Take one step of the storage's maintenance, and write what waits for space. Schedules the next step."""
         self._is_maintenance_scheduled = False
@@ -174,6 +181,7 @@ class LogWork:
         except Exception as error:
             self._on_failed(error)
             return
+        self._gather_seconds = _GATHER_SECONDS if pause else min(2 * self._gather_seconds, _GATHER_SECONDS_MAX)
         if not pause and (self._backlog or self._backlog.is_full):
             pause = _FULL_PAUSE_SECONDS
         if pause:

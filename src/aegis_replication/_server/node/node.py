@@ -429,7 +429,7 @@ class Node:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
         turn, configurations = self._turn, self.engine.home.raft.configurations
         self.turns += 1
-        started_ms = now_ms()
+        started_ms = now_seconds() * 1000.0
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
         if configurations.current is not self._followed:  # a follower's changes with events, a leader's with requests
             self._follow_rules()

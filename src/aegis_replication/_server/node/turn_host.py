@@ -50,16 +50,17 @@ class TurnHost:
 
     def send_messages(self, effects: Effects) -> None:
         """Send the messages to peers; those of several groups with one write to each peer."""
-        if not effects.messages:
+        messages = effects.messages
+        if not messages:
             return
-        has_shards = len(self._engine.replicas) > 1
+        has_several_groups = messages[0][1] != messages[-1][1]
         by_peer: defaultdict[NodeId, list[tuple[bytes, bool]]] = defaultdict(list)
         encoded: tuple[GroupId, wire.PeerMessage] | None = None
         packet, is_bulk = b"", False
-        for target, group, message in effects.messages:
+        for target, group, message in messages:
             if (group, message) != encoded:  # followers that are up to date get the same append
                 encoded, packet, is_bulk = (group, message), wire.encode_message(group, message), wire.is_bulk(message)
-            if has_shards:
+            if has_several_groups:
                 by_peer[target].append((packet, is_bulk))
             else:
                 self._peers.send(target, packet, bulk=is_bulk)
@@ -88,5 +89,7 @@ class TurnHost:
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed already. Raises DiskFailed."""
-        self._notifications.written_bytes += sum([len(each.frame) for write in writes for each in write.entries])
+        for write in writes:
+            for entry in write.entries:
+                self._notifications.written_bytes += len(entry.frame)
         return self._log_work.write(writes)

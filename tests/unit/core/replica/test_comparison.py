@@ -7,7 +7,7 @@ import pytest
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication._core.replica.comparison import TURN_BYTES, Comparison, DigestPace, StateComparison
-from aegis_replication._core.replica.effects import no_effects
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
 
@@ -139,7 +139,7 @@ def test_large_states_of_one_node_share_its_rate_of_digest_steps() -> None:
 
     for now_ms in range(0, 13_000, 5):
         for each in comparisons:
-            each.advance(7, now_ms, no_effects(), is_whole=True)
+            each.advance(7, now_ms, Effects(), is_whole=True)
         pulled[now_ms] = [machine.pulled for machine in machines]
 
     assert sum(pulled[10]) <= 5
@@ -171,7 +171,7 @@ class Broken(Large):
 def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
     broken = StateComparison(replica.raft, Broken(), EVERY_MS, DigestPace())  # type: ignore[arg-type]
-    effects = no_effects()
+    effects = Effects()
 
     for entry in (7, 8):
         broken.wanted = entry
@@ -205,7 +205,7 @@ def test_most_members_are_right(digests: dict[str, bytes], known: dict[str, int]
 
 def test_a_replica_that_is_past_the_wanted_entry_sends_no_digest() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
-    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestPace()), no_effects()
+    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestPace()), Effects()
     late._set_wanted(7, "b")
 
     late.advance(8, 0.0, effects, is_whole=True)

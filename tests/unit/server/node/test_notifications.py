@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged, no_effects
+from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._server.node.notifications import Notifications
 
 
 def effects(*changes: RoleChanged, configurations: tuple[ConfigurationChanged, ...] = ()) -> Effects:
-    return msgspec.structs.replace(no_effects(), changes=[*changes], configurations=[*configurations])
+    return msgspec.structs.replace(Effects(), changes=[*changes], configurations=[*configurations])
 
 
 def test_a_leader_that_is_seen_again_is_no_change_of_leader(caplog: pytest.LogCaptureFixture) -> None:

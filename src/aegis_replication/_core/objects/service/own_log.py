@@ -16,7 +16,7 @@ from aegis_replication._core.objects.records import BYTES_PER_COST, Piece, Run, 
 from aegis_replication._core.objects.store import ObjectStore
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
-from aegis_replication._core.replica.effects import Effects, SaveSnapshot, no_effects
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument
 from aegis_replication.log import Entry, EntryId, HardState, Kind, LogWrite, RecoveredGroup, SnapshotMeta, make_entry
 
@@ -63,7 +63,7 @@ class OwnLog:
         self._index: LogIndex = 0  # of the last entry
         self._written = self._durable = 0  # numbers of writes
         self._records: list[Run | Piece] = []  # for the next entry
-        self._next, self._next_bytes = no_effects(), 0  # what may leave when they are durable
+        self._next, self._next_bytes = Effects(), 0  # what may leave when they are durable
         self._held: deque[tuple[int, int, Effects]] = deque()  # the write that effects wait for, and their bytes
         self._held_bytes = 0
         # The sizes of the last entries. They stay behind a snapshot, so that the history outlasts a restart.
@@ -136,7 +136,7 @@ class OwnLog:
         if self._next_bytes:
             self._held.append((self._written, self._next_bytes, self._next))
             self._held_bytes += self._next_bytes
-            self._next, self._next_bytes = no_effects(), 0
+            self._next, self._next_bytes = Effects(), 0
 
     def _count(self, entry: Entry) -> None:
         """Count an entry towards the next snapshot, and into the tail."""
