@@ -297,7 +297,7 @@ class Replica:
                 add = self.intake.add_reserved
         elif self.ticker is not None and type(checked[3]) in (CallInstance, DeleteInstance):
             body = self.programs.complete_for_instance(body, checked[3], self.node)
-            if self.raft.configuration.format < FORMAT_COORDINATION:
+            if self.raft.configurations.current.format < FORMAT_COORDINATION:
                 effects.replies.append(reply_with(caller, *self.ticker.explain_old_format("instances of classes")))
                 return
         if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):

@@ -82,7 +82,8 @@ class Instances:
             table.deferred.append((self._owner.now_ms, command))
             return _RESULT_LOST
         result = table.apply(self._owner.now_ms, command)
-        if table.is_empty:
+        may_be_empty = type(command) is DeleteInstance or type(result) is Failure
+        if may_be_empty and table.is_empty:
             self.adopt(self.tables)
         return result if table.work < STEP_KEYS else _after_pause(table, result)
 

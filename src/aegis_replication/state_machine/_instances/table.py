@@ -94,8 +94,9 @@ class InstanceTable:
         # A failed command is stored too: its rollback may reorder a dict, and rows must behave like residents.
         if not is_resident and len(row) <= self.residency.small_bytes:
             row = cls.encode_row(instance)
-        self.work += len(row) // _BYTES_PER_KEY
-        if is_resident or len(row) > self.residency.small_bytes:
+        row_bytes = len(row)
+        self.work += row_bytes // _BYTES_PER_KEY
+        if is_resident or row_bytes > self.residency.small_bytes:
             self._activate(cls, key, instance)
             row = b""
         self.rows.put(key, (row, count + 1))

@@ -174,21 +174,23 @@ class _Attribute:
     def __get__(self, machine: StateMachine | None, owner: type) -> Any:
         if machine is None:
             return self
-        try:
-            value = machine.__dict__[self.name]
-        except KeyError:
-            raise AttributeError(f"{owner.__qualname__}.{self.name} has no value yet: set it in __init__") from None
-        replicated: Replicated | None = machine.__dict__.get(REPLICATED)
-        if replicated is not None and self.name in replicated.watched and replicated.journal.mode is not Mode.NOTHING:
-            replicated.on_touch(self.name)
-        return value
+        state, name = machine.__dict__, self.name
+        if name not in state:
+            raise AttributeError(f"{owner.__qualname__}.{name} has no value yet: set it in __init__")
+        if REPLICATED in state:
+            replicated: Replicated = state[REPLICATED]
+            if name in replicated.watched and replicated.journal.mode is not Mode.NOTHING:
+                replicated.on_touch(name)
+        return state[name]
 
     def __set__(self, machine: StateMachine, value: Any) -> None:
-        replicated: Replicated | None = machine.__dict__.get(REPLICATED)
-        if replicated is not None:
-            replicated.journal.require_command(f"{type(machine).__qualname__}.{self.name}")
+        state = machine.__dict__
+        if REPLICATED in state:
+            replicated: Replicated = state[REPLICATED]
+            if replicated.journal.mode is not Mode.COMMAND:
+                replicated.journal.require_command(f"{type(machine).__qualname__}.{self.name}")
             replicated.on_touch(self.name)
-        machine.__dict__[self.name] = value
+        state[self.name] = value
 
     def __delete__(self, machine: StateMachine) -> None:
         raise AttributeError(f"{type(machine).__qualname__}.{self.name} is state and can't be deleted: give it a value")

@@ -28,12 +28,13 @@ M = TypeVar("M", bound=Machine)
 class ClassRunner(UserMachine):
     """The InstanceClass for a user's class. One object of the class runs all calls, with each instance's values."""
 
-    __slots__ = ("_decode_command", "_initial", "_initial_row")
+    __slots__ = ("_decode_command", "_initial", "_initial_row", "_row_codecs")
 
     def __init__(self, cls: type[StateMachine]) -> None:
         super().__init__(instance_of(cls), CompletingCodec)
         commands: Any = Union[(*self.handlers,)]
         self._decode_command = msgspec.msgpack.Decoder(commands).decode
+        self._row_codecs = [(name, *each.row_codec(self._journal)) for name, each in self._attributes.items()]
         self._initial_row = self.encode_row(Instance(0, self.machine.__dict__))
         self._initial = _decode_row(self._initial_row)[1]
 
@@ -63,7 +64,8 @@ class ClassRunner(UserMachine):
     def _run(self, instance: Instance, index: int, handler: Any, call: Any) -> Any:
         """Return `handler(call)`, lending the values of `instance` to the object for that time."""
         state, values = self.machine.__dict__, instance.values
-        state.update(values, clock_ms=instance.clock_ms, index=index)
+        state |= values
+        state["clock_ms"], state["index"] = instance.clock_ms, index
         result = handler(call)
         for name in values:
             values[name] = state.pop(name)
@@ -71,16 +73,18 @@ class ClassRunner(UserMachine):
 
     def encode_row(self, instance: Instance) -> bytes:
         """Return `instance` as the value of a row."""
-        encoded = {name: each.encode(instance.values[name]) for name, each in self._attributes.items()}
+        encoded = {}
+        for name, encode, _ in self._row_codecs:
+            encoded[name] = encode(instance.values[name])
         return _encode((instance.clock_ms, encoded))
 
     def decode_row(self, row: bytes) -> Instance:
         """Return the instance that `encode_row` wrote. Attributes that the row lacks get their initial values."""
         clock_ms, stored = _decode_row(row)
         values = {}
-        for name, each in self._attributes.items():
+        for name, _, decode in self._row_codecs:
             try:
-                values[name] = each.decode(stored.get(name) or self._initial[name], self._journal)
+                values[name] = decode(stored[name] if name in stored else self._initial[name])
             except TypeError as error:
                 raise IncompatibleVersion(
                     f"an instance of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"

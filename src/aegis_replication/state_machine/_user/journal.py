@@ -38,13 +38,13 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("_attributes", "_dicts", "mode")
+    __slots__ = ("_dicts", "attributes", "mode")
 
     def __init__(self) -> None:
         self.mode = Mode.NOTHING
         # Attributes that were or may have been changed. The first function of each puts the old value back, the second
         # one settles the new value and returns whether it differs.
-        self._attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
+        self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
         # Dict attributes of which single keys were or may have been changed.
         self._dicts: list[TrackedDict] = []
 
@@ -54,14 +54,6 @@ class Journal:
             raise ReadOnly(f"a @query must not change {what}: make it a @command")
         if self.mode is Mode.NOTHING:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
-
-    def knows(self, name: str) -> bool:
-        """Whether attribute `name` is remembered already."""
-        return name in self._attributes
-
-    def remember(self, name: str, undo: Callable[[], Any], settle: Callable[[], bool]) -> None:
-        """Remember attribute `name`, which may change from now on."""
-        self._attributes[name] = (undo, settle)
 
     def remember_dict(self, changing: "TrackedDict") -> None:
         """Remember a dict attribute of which a key may change from now on."""
@@ -83,15 +75,18 @@ class Journal:
 
     def _settle(self) -> bool:
         """Settle all remembered values; returns whether any was changed."""
-        changes = [changed.settle() for changed in self._dicts]
-        changes += [settle() for _, settle in self._attributes.values()]
-        return any(changes)
+        is_changed = False
+        for changed in self._dicts:
+            is_changed |= changed.settle()
+        for _, settle in self.attributes.values():
+            is_changed |= settle()
+        return is_changed
 
     def rollback(self) -> None:
         """Undo all changes."""
         for changed in self._dicts:
             changed.undo()
-        for undo, _ in self._attributes.values():
+        for undo, _ in self.attributes.values():
             undo()
         self._end()
 
@@ -99,8 +94,7 @@ class Journal:
         """Forget all old values: nothing runs any more."""
         for changed in self._dicts:
             changed.saved, changed.left = {}, {}
-        self._dicts.clear()
-        self._attributes.clear()
+        self._dicts, self.attributes = [], {}
         self.mode = Mode.NOTHING
 
 

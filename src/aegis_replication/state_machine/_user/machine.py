@@ -4,9 +4,11 @@ import re
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextvars import Context
+from functools import partial
 from inspect import getattr_static, signature
 from itertools import chain, islice
-from typing import Any, Final, Union
+from operator import setitem
+from typing import Any, Final, TypeAlias, Union
 
 import msgspec
 
@@ -55,6 +57,8 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _ENCODER = msgspec.msgpack.Encoder()
 _ARRAY_OF_TWO: Final = b"\x92"  # msgpack's fixarray
 
+RowCodec: TypeAlias = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     """A snapshot's first piece."""
@@ -96,11 +100,10 @@ class _Value:
         """Tell the journal how to put back the value of attribute `name`, which may change from now on."""
         before = state[name]
         if not self.watched:
-            journal.remember(name, lambda: state.__setitem__(name, before), lambda: self._settle(state, name, before))
+            journal.attributes[name] = partial(setitem, state, name, before), partial(self._settle, state, name, before)
             return
         encoded = self._codec.encode(before)
-        journal.remember(
-            name,
+        journal.attributes[name] = (
             lambda: state.__setitem__(name, self._codec.restored(encoded)),
             lambda: self._settle(state, name, before, encoded),
         )
@@ -116,16 +119,13 @@ class _Value:
                 return False
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
-        warn_of_lost_type(self.where, value, has_parts=self._codec.shape.has_parts)
+        if state[name] is not value:  # otherwise it is a number or a string, which keeps its type
+            warn_of_lost_type(self.where, value, has_parts=self._codec.shape.has_parts)
         return True
 
-    def encode(self, value: Any) -> bytes:
-        """Return the whole value as bytes."""
-        return self._codec.encode(value)
-
-    def decode(self, data: bytes, journal: Journal) -> Any:
-        """Return the value that `encode` wrote."""
-        return self._codec.restored(data)
+    def row_codec(self, journal: Journal) -> RowCodec:
+        """Return the functions that convert the whole value to bytes and back."""
+        return self._codec.encode, self._codec.restored
 
     def freeze(self, value: Any) -> Iterator[bytes]:
         """Return the value as of now in encoded parts."""
@@ -176,14 +176,18 @@ class _Table:
             state[name] = self.settled(state[name], journal)
             return True
 
-        journal.remember(name, lambda: state.__setitem__(name, before), settle)
+        journal.attributes[name] = partial(setitem, state, name, before), settle
 
-    def encode(self, value: TrackedDict) -> bytes:
+    def row_codec(self, journal: Journal) -> RowCodec:
+        """Return the functions that convert the whole dict to bytes and back."""
+        return self._encode, partial(self._decode, journal)
+
+    def _encode(self, value: TrackedDict) -> bytes:
         """Return all items as bytes."""
         return self._pairs.encode(list(dict.items(value)))
 
-    def decode(self, data: bytes, journal: Journal) -> TrackedDict:
-        """Return the dict that `encode` wrote."""
+    def _decode(self, journal: Journal, data: bytes) -> TrackedDict:
+        """Return the dict that `_encode` wrote."""
         return self._class(dict(self._pairs.restored(data)), self.where, self._keys, self._values, journal)
 
     def freeze(self, value: TrackedDict) -> Iterator[bytes]:
@@ -260,7 +264,7 @@ class UserMachine:
 
     def _on_touch(self, name: str) -> None:
         """Have the journal remember attribute `name`, which may change from now on."""
-        if not self._journal.knows(name):
+        if name not in self._journal.attributes:
             self._attributes[name].touch(self.machine.__dict__, name, self._journal)
 
     # --- commands ---
