@@ -1,7 +1,8 @@
 """Measure memory, restart time, write rate and elections against the number of keys: both stores, and etcd.
 
 Three local nodes are loaded in batches with random 16-byte keys and 256-byte values. At each size, one Python program
-makes single puts of new keys, then all nodes are killed and restarted. Prints Markdown tables of the medians.
+makes single puts of new keys, then all nodes are killed and restarted. Prints Markdown tables of the medians. The puts
+begin when the disk store has finished the compactions that the load has caused.
 
 With `--sorted-load`, each step of the load writes its random keys in ascending order, as a bulk import would. That
 needs less compaction, and so less time. The single puts are always in random order.
@@ -26,7 +27,7 @@ from typing import Any
 
 from growth_plot import draw
 from peers import Etcd
-from usage import peak_resident_bytes
+from usage import cpu_seconds, peak_resident_bytes
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
@@ -36,6 +37,7 @@ KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 500
 LOADERS, WRITERS, ROUNDS = 4, 256, 3
 TIMEOUT_SECONDS = 600.0
 PROGRESS_SECONDS = 10.0
+IDLE_CPU_SHARE, IDLE_WAIT_SECONDS = 0.3, 60  # of one core, for all nodes; the longest wait for that
 METRICS = {
     "peak_memory_mib": ("Peak memory of a node", "MiB"),
     "restart_ms": ("From kill -9 of all nodes to the first read", "ms"),
@@ -122,6 +124,8 @@ class Growth:
         """Load up to `keys` keys or until `deadline`, and return the results at the size reached."""
         cluster, term = self.cluster, self.cluster.term()
         row = {"loaded_per_second": round(asyncio.run(self._load(keys, deadline))), "keys": self.keys}
+        if self.name == "disk":
+            self._wait_until_idle()
         elections, peak_bytes, put_rates, restarts = 0, 0, [], []
         for _ in range(rounds):
             cluster.settle()
@@ -138,20 +142,30 @@ class Growth:
             "elections": elections,
         }
 
-    def _new_item(self, part: int = 0, parts: int = 1) -> tuple[bytes, bytes]:
-        """Return a random key from one of `parts` equal ranges of all keys, and a random value."""
-        number = (part << 8 * KEY_BYTES | self._random.getrandbits(8 * KEY_BYTES)) // parts
-        return number.to_bytes(KEY_BYTES), self._random.randbytes(VALUE_BYTES)
+    def _wait_until_idle(self) -> None:
+        """Wait until the nodes use little CPU for a second."""
+        for _ in range(IDLE_WAIT_SECONDS):
+            before = sum(map(cpu_seconds, self.cluster.pids()))
+            time.sleep(1)
+            if sum(map(cpu_seconds, self.cluster.pids())) - before < IDLE_CPU_SHARE:
+                return
+
+    def _new_batch(self, part: int, parts: int) -> list[tuple[bytes, bytes]]:
+        """Return items in ascending order, with random keys from one of `parts` equal ranges of all keys."""
+        width, bits = 256**KEY_BYTES // parts, self._random.getrandbits
+        offsets = sorted([bits(8 * KEY_BYTES) % width for _ in range(BATCH_KEYS)])
+        values = self._random.randbytes(BATCH_KEYS * VALUE_BYTES)
+        return [
+            ((part * width + offset).to_bytes(KEY_BYTES), values[start : start + VALUE_BYTES])
+            for offset, start in zip(offsets, range(0, len(values), VALUE_BYTES), strict=True)
+        ]
 
     async def _load(self, keys: int, deadline: float) -> float:
         """Write batches until there are `keys` keys or `deadline` has passed. Return the keys per second."""
 
         async def put_batch(db: Any) -> None:
             part = parts.pop()
-            if self._options.sorted_load:
-                items = sorted(self._new_item(part, count) for _ in range(BATCH_KEYS))
-            else:
-                items = [self._new_item() for _ in range(BATCH_KEYS)]
+            items = self._new_batch(part, count) if self._options.sorted_load else self._new_batch(0, 1)
             await self.cluster.put_all(db, items)
             self.keys += BATCH_KEYS
 
@@ -163,7 +177,8 @@ class Growth:
         """Write single keys for `seconds`, and return the keys per second."""
 
         async def put(db: Any) -> None:
-            await db.put(*(item := self._new_item()))
+            item = self._random.randbytes(KEY_BYTES), self._random.randbytes(VALUE_BYTES)
+            await db.put(*item)
             self.keys += 1
             self._last_item = item
 

@@ -345,6 +345,8 @@ class SimulatedDisk:
 
     def put_back(self) -> None:
         """Restore all flipped bits that were not overwritten."""
+        if self._flips and self.store is not None:  # a node deletes the rows of a checkpoint that it can't read
+            self.store.needs_repair = True
         for (_, offset), (inode, byte) in self._flips.items():
             if offset < len(inode.content):
                 inode.content[offset] = byte

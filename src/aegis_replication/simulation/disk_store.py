@@ -7,6 +7,7 @@ from typing import Any, Final
 from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
 COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged")
@@ -26,9 +27,13 @@ class DiskStoreRun(Run):
 
     def start(self) -> None:
         """Restart most nodes with the disk store, then start the other scenario."""
+        is_sharded = isinstance(self.cluster, ShardedCluster)
+        if is_sharded:
+            self.cluster.describe_commands()
         for host in self.cluster.hosts.values():
             if self._random.random() < 0.75:
                 host.disk.store = SimulatedEngine()
+            if is_sharded or host.disk.store is not None:
                 self._restart(host)
         self._run.start()
 

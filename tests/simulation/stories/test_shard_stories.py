@@ -1,14 +1,19 @@
 """Stories of a sharded cluster in which a second fault meets a move."""
 
+from itertools import takewhile
+
 import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol.admin import Transfer
-from aegis_replication._core.protocol.management import ManagementRequest, MoveReplica, SetNodeState
+from aegis_replication._core.protocol.management import ManagementRequest, MoveReplica, SetNodeState, SplitShard
+from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.disk import SNAPSHOTS
+from aegis_replication.simulation.operator import Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
+from aegis_replication.simulation.store_engine import SimulatedEngine
 
 SHARD = 2  # it begins on a, b and c, and a leads it
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
@@ -25,6 +30,33 @@ def founded(nodes: int, factor: int = 3) -> ShardedCluster:
 
 def manage(cluster: ShardedCluster, request: ManagementRequest) -> None:
     assert cluster.administer(order(request))
+
+
+@pytest.mark.parametrize("are_commands_known", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_a_split_under_load_has_exact_totals_if_all_members_can_read_them(are_commands_known: bool) -> None:
+    cluster = ShardedCluster(3, Sharding("range", shard_count=1, auto_rebalance=False), config=CONFIG)
+    if are_commands_known:
+        cluster.describe_commands()
+    for node, host in cluster.hosts.items():
+        cluster.crash(node, losing="nothing")
+        host.disk.store = SimulatedEngine()
+        cluster.start(node)
+    cluster.put("z", "value")
+    cluster.recover()
+    leader = cluster.leader(SHARD)
+    state = shard_state_of(cluster.hosts[leader].replica(SHARD).machine)
+
+    cluster.add_operator().do(Task([order(SplitShard(SHARD, 1, b"m"))], lambda asked, done: None, must=False))
+    for number in takewhile(lambda _: state.split_off is None, range(1000)):
+        cluster.send(f"z{number}", "value", at=leader)
+        cluster.run(0.5)
+
+    assert state.split_off is not None
+    assert state.split_off.is_delimited == are_commands_known
+    cluster.recover()
+    for host in cluster.hosts.values():
+        kept, moved = (host.replica(shard).store for shard in (SHARD, SHARD + 1))
+        assert (len(kept), len(moved)) == (0, len(list(moved.keys())))
 
 
 @pytest.mark.parametrize("restarts", [1, 2])

@@ -12,7 +12,7 @@ from aegis_replication.storage._state.engine import Engine, Write
 from aegis_replication.storage._state.tables import decode_item, header_key
 
 FIELDS: Final = (LEASE_FIELD, EXPIRY_FIELD)
-LONG_ITEM: Final = b"\x96"
+_LONG_ITEM: Final = 0x96
 """The first byte of an encoded item that has these fields."""
 
 _KEY_OFFSET: Final = 9
@@ -25,7 +25,7 @@ def _entry(field: int, number: int, key: bytes) -> bytes:
 
 def entries_of(key: bytes, encoded: bytes) -> list[bytes]:
     """Return the entries of a row."""
-    if encoded[:1] != LONG_ITEM:
+    if not encoded or encoded[0] != _LONG_ITEM:
         return []
     item = decode_item(encoded)
     return [_entry(field, item[field], key) for field in FIELDS if item[field]]
@@ -34,7 +34,8 @@ def entries_of(key: bytes, encoded: bytes) -> list[bytes]:
 def entry_writes(table: int, rows: Iterable[tuple[bytes, bytes]], value: bytes | None) -> list[Write]:
     """Return the writes that add the entries of `rows` if `value` is b"", or delete them if it is None."""
     prefix = header_key(table)
-    return [(prefix + entry, value) for key, item in rows if item[:1] == LONG_ITEM for entry in entries_of(key, item)]
+    long_rows = [row for row in rows if row[1] and row[1][0] == _LONG_ITEM]
+    return [(prefix + entry, value) for row in long_rows for entry in entries_of(*row)]
 
 
 def scan_entries(engine: Engine, table: int, start: bytes) -> Iterator[bytes]:
