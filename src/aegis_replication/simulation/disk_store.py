@@ -27,13 +27,12 @@ class DiskStoreRun(Run):
 
     def start(self) -> None:
         """Restart most nodes with the disk store, then start the other scenario."""
-        is_sharded = isinstance(self.cluster, ShardedCluster)
-        if is_sharded:
+        if isinstance(self.cluster, ShardedCluster):
             self.cluster.describe_commands()
         for host in self.cluster.hosts.values():
             if self._random.random() < 0.75:
                 host.disk.store = SimulatedEngine()
-            if is_sharded or host.disk.store is not None:
+            if isinstance(self.cluster, ShardedCluster) or host.disk.store is not None:
                 self._restart(host)
         self._run.start()
 

@@ -165,8 +165,8 @@ class Raft(ReplicaView):
 
     def announce_commit(self) -> None:
         """If this replica leads, tell the followers the commit index now rather than with the next heartbeat."""
-        if isinstance(self._role, Leader):
-            self._role.announce_commit()
+        if isinstance(self.current_role, Leader):
+            self.current_role.announce_commit()
 
     # --- input: proposals and reads ---
 
