@@ -165,6 +165,7 @@ class Watch:
         query = feed.query(int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000)))
         try:
             if isinstance(query, Changes):
+                await asyncio.sleep(0)  # the application's requests leave first; the poll misses nothing by waiting
                 group = topology.group(shard)
                 page = Changes.decode_result(await topology.polls.poll(group, query, topology.seconds))
                 if page.header.term > self._terms.setdefault(shard.id, page.header.term):
