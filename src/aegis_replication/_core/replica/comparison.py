@@ -319,15 +319,16 @@ class Comparison:
         """Return the members that differ, each with the entry at which that was seen.
 
         The state that most members hold is taken for right. If no state has a majority, all members that gave digests
-        are named if these differ; if they are equal, nothing new is known. For members that gave no digest, `before`
-        says what was known.
+        are named, unless only those differ that are known to. For members that gave no digest, `before` says what was
+        known.
         """
         digests = {node: digest for node, digest in self.answers.items() if digest and node in members}
         if not digests:
             return before
-        (usual, count), *others = Counter(digests.values()).most_common()
+        usual, count = Counter(digests.values()).most_common(1)[0]
         has_majority = 2 * count > len(members)
-        if not (has_majority or others):
+        known = before if 2 * len(before) < len(members) else {}
+        if not has_majority and len({digest for node, digest in digests.items() if node not in known}) <= 1:
             return before
         odd = [node for node, digest in digests.items() if not has_majority or digest != usual]
         silent = {node: index for node, index in before.items() if node not in digests}

@@ -191,6 +191,7 @@ def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None
         ({"a": b"1", "b": b"2", "c": b"2"}, {}, {"a": 9}),
         ({"a": b"1", "b": b"2", "c": b"3"}, {}, {"a": 9, "b": 9, "c": 9}),
         ({"a": b"1", "b": b"2", "c": b""}, {}, {"a": 9, "b": 9}),  # c would decide
+        ({"a": b"1", "b": b"2", "c": b""}, {"a": 4}, {"a": 4}),  # b and c have agreed before
         ({"a": b"1", "b": b"1", "c": b""}, {"c": 4}, {"c": 4}),  # c may differ still
         ({"a": b"1", "b": b"1", "c": b"1"}, {"c": 4}, {}),
         ({"a": b"1", "b": b"", "c": b""}, {"a": 4, "b": 4}, {"a": 4, "b": 4}),
