@@ -13,6 +13,7 @@ needs less compaction, and so less time. The single puts are always in random or
 import argparse
 import asyncio
 import json
+import os
 import sys
 import tempfile
 import time
@@ -37,6 +38,7 @@ KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 500
 LOADERS, WRITERS, ROUNDS = 4, 256, 3
 TIMEOUT_SECONDS = 600.0
 PROGRESS_SECONDS = 10.0
+DISCARD_SECONDS = 3.0  # for the disk to discard the files of the previous cluster, which can stall it
 IDLE_CPU_SHARE, IDLE_WAIT_SECONDS = 0.3, 60  # of one core, for all nodes; the longest wait for that
 METRICS = {
     "peak_memory_mib": ("Peak memory of a node", "MiB"),
@@ -221,6 +223,8 @@ class Growth:
 
 def measure(name: str, sizes: list[int], deadline: float, options: argparse.Namespace) -> Iterator[Row]:
     """Grow a new cluster through `sizes`, and yield the results at each. The size reached at `deadline` is the last."""
+    os.sync()
+    time.sleep(DISCARD_SECONDS)
     with tempfile.TemporaryDirectory(prefix="data-size-", dir=options.data) as directory:
         cluster = EtcdCluster(Path(directory)) if name == "etcd" else AegisCluster(Path(directory), name)
         with closing(cluster):
