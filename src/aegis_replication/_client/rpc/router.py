@@ -182,7 +182,8 @@ class Router:
                 return
             if not self._leadership.has_hint:
                 self._leadership.hints_followed = 0
-                await asyncio.sleep(self._next_backoff_seconds())
+                self._failures += 1  # this backoff grows at half the rate, because an election or a split ends soon
+                await asyncio.sleep(backoff_seconds(self._failures // 2, self._random))
             self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
 
     # --- backoff ---
