@@ -1,0 +1,30 @@
+"""Freeing the state that a leader's snapshot replaces."""
+
+import pytest
+
+from aegis_replication._core.replica.restoring import Restoring
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication.log import SnapshotMeta
+from aegis_replication.state_machine.commands import Put
+
+KEYS = 10_000
+
+
+@pytest.mark.parametrize("has_open_snapshot", [False, True])
+def test_the_replaced_keys_are_freed_in_steps_unless_a_snapshot_needs_them(has_open_snapshot):
+    leader, follower = shard_machine(), shard_machine()
+    leader.inner.handlers[Put](Put(b"new", b""))
+    store = follower.inner.store
+    store.put_all((b"%d" % number, (b"", 1)) for number in range(KEYS))
+    old_keys, snapshot = store._keys, store.snapshot(1000) if has_open_snapshot else ()
+    restoring = Restoring(follower, leader.freeze(), SnapshotMeta(1, 1, 1, b"", 1), 0)
+
+    assert restoring.advance(100)
+    left = [len(old_keys) for _ in restoring.cleanup]
+
+    assert list(store.keys()) == [b"new"]
+    if has_open_snapshot:
+        assert sum(map(len, snapshot)) == KEYS
+    else:
+        assert (left[0], left[-1]) == (KEYS, 0)
+        assert len(set(left)) > 5
