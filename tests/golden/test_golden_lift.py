@@ -25,9 +25,9 @@ def test_a_logged_lift_decides_the_next_version():
 
 def test_a_logged_split_with_totals_keeps_its_keys_in_delimited_pieces():
     machine = shard_machine()
-    golden = json.loads(Path(__file__).with_name("counted-split-3.json").read_text(encoding="utf-8"))
+    golden = json.loads(Path(__file__).with_name("counted-split-4.json").read_text(encoding="utf-8"))
 
-    machine.apply(make_entry(2, 1, 1, Kind.COMMANDS, bytes.fromhex(golden["put and split"]), count=2, format=3))
+    machine.apply(make_entry(2, 1, 1, Kind.COMMANDS, bytes.fromhex(golden["put and split"]), count=2, format=4))
 
     assert [piece.hex() for piece in machine.freeze()] == golden["shard"]
 

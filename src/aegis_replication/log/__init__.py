@@ -2,6 +2,7 @@
 
 from aegis_replication.log.frames import (
     FORMAT_COORDINATION,
+    FORMAT_COUNTED_SPLITS,
     FORMAT_HIGHEST,
     FORMAT_LOWEST,
     FRAME_HEADER_BYTES,
@@ -21,6 +22,7 @@ from aegis_replication.log.stored import HardState, LogWrite, RecoveredGroup, Sn
 
 __all__ = [
     "FORMAT_COORDINATION",
+    "FORMAT_COUNTED_SPLITS",
     "FORMAT_HIGHEST",
     "FORMAT_LOWEST",
     "FRAME_HEADER_BYTES",

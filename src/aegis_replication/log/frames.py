@@ -14,7 +14,7 @@ from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import IncompatibleVersion, ProtocolError
 
 FORMAT_LOWEST = 1
-FORMAT_HIGHEST = 3
+FORMAT_HIGHEST = 4
 """The entry formats that this release reads and writes.
 
 Each frame states its format, which determines how its commands are applied (from format 2, the results cached in
@@ -24,6 +24,9 @@ switch to a new format at the same entry.
 
 FORMAT_COORDINATION = 3
 """The first format with the revision lift, and in which a split-off shard inherits the format of its parent."""
+
+FORMAT_COUNTED_SPLITS = 4
+"""The first format in which the command that splits a shard may carry the totals of the keys that move."""
 
 
 def check_format(format: int, whose: str) -> None:

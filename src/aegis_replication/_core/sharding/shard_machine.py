@@ -65,7 +65,7 @@ class Split(Message, frozen=True, tag=13):
 class CountedSplit(Split, frozen=True, tag=27):
     """A Split with the totals of the rows that move, so that a disk store reads none of them while writes wait.
 
-    The totals must be those of the state immediately before this command. It needs the format FORMAT_COORDINATION.
+    The totals must be those of the state immediately before this command. It needs FORMAT_COUNTED_SPLITS.
     """
 
     totals: Totals

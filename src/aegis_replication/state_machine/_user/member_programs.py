@@ -258,13 +258,6 @@ class MemberPrograms:
             self._differing.pop(node, None)
             self._other_machines.pop(node, None)
 
-    def is_known_to(self, nodes: Iterable[NodeId], command: type[msgspec.Struct]) -> bool:
-        """Return whether each of `nodes` has listed `command` in its last handshake."""
-        programs = [
-            self._differing.get(node, self._own_program) if node in self._descriptions else None for node in nodes
-        ]
-        return all(program is not None and command.__struct_config__.tag in program.commands for program in programs)
-
     def complete(self, command: bytes) -> bytes:
         """Return a checked command as it goes into the log: with defaults for the parameters that all members know.
 

@@ -142,7 +142,7 @@ def test_no_snapshot_before_the_heir_is_on_disk():
     assert_is_split(cluster)
 
 
-@pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3)])
+@pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3), (4, 4)])
 def test_from_format_3_on_a_new_shard_inherits_the_format_although_a_founder_is_down(parent, first):
     cluster = filled(format_highest=parent)
     cluster.kill("n3")
