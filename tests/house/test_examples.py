@@ -27,7 +27,7 @@ LAST = {
     "sharded_orders.py": "each order is there once: True",
     "watch_the_cluster.py": "still degraded",
 }
-LONG = {"sharded_accounts.py"}
+LONG = {"bank.py", "secure_cluster.py", "sharded_accounts.py", "sharded_orders.py"}
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])

@@ -22,6 +22,7 @@ def test_all_import_contracts_are_kept() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "addition", "named"),
     [

@@ -146,6 +146,7 @@ def test_a_delta_is_far_smaller_than_the_state(make: Callable[[str], Any]) -> No
     assert len(delta.context) <= 2
 
 
+@pytest.mark.long
 def test_a_peer_that_lacks_ten_of_100_000_keys_is_brought_level_with_a_hundredth() -> None:
     one = LWWMap("a")
     for number in range(100_000):

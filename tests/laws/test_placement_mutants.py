@@ -73,6 +73,7 @@ class LastPointWins(HashRing):
         return iter(by_position.values())
 
 
+@pytest.mark.long
 def test_colliding_points_must_not_replace_each_other() -> None:
     def crowded(kind: type[HashRing]) -> laws.Make:
         return lambda nodes: kind(4, nodes=nodes, hash_function=CROWDED)
@@ -88,6 +89,7 @@ def with_leaver(make: laws.Make) -> st.SearchStrategy[tuple[Any, ...]]:
     )
 
 
+@pytest.mark.long
 def test_the_circle_must_wrap(monkeypatch: pytest.MonkeyPatch) -> None:
     def locate(self: RingView, position: int) -> str:
         index = ring.bisect_left(self.points, position)

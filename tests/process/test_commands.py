@@ -21,7 +21,6 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
 from tests.process import launch_node
 from tests.process.copies import ORIGINAL
-from tests.support.variants import long
 from tests.support.waiting import start_all, until
 
 HUNG_SECONDS = 60.0
@@ -360,7 +359,8 @@ def test_the_proof_wants_an_empty_directory(tmp_path):
     assert run_aegis("demo", "--check", "--data", str(tmp_path)).returncode == exit_codes.USAGE
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, *long(signal.SIGTERM)])
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
     proof = subprocess.Popen(
         [sys.executable, "-m", "aegis_replication.cli.main", "demo", "--check", "--data", str(tmp_path / "data")],
@@ -411,6 +411,7 @@ class Lines:
             time.sleep(0.05)
 
 
+@pytest.mark.long
 def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
     own = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}
     none = run_aegis("demo", "kill", "n1", **own)

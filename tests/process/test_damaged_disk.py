@@ -219,6 +219,7 @@ def has_forgotten(group: dict) -> bool:
     return group.get("last_index", 0) > group.get("log_entries_in_memory", 0)
 
 
+@pytest.mark.long
 async def test_a_damaged_snapshot_is_replaced_by_the_leaders(cluster_of, loaded):
     cluster = cluster_of()
     for node in cluster.nodes.values():

@@ -8,6 +8,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from tests.support.free_ports import addresses
+from tests.support.variants import long
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a fork that is safe with threads")
 
@@ -66,8 +67,8 @@ def run_program(scheme: str, api: str, is_used: bool, **options: object) -> list
     return done.stdout.splitlines()
 
 
-@pytest.mark.parametrize("api", ["sync", "async"])
-@pytest.mark.parametrize(("is_used", "is_sharded"), [(False, False), (True, False), (True, True)])
+@pytest.mark.parametrize("api", ["sync", *long("async")])
+@pytest.mark.parametrize(("is_used", "is_sharded"), [(True, True), *long((False, False), (True, False))])
 def test_every_write_of_parent_children_and_grandchild_counts_once(api: str, is_used: bool, is_sharded: bool) -> None:
     shards = aegis.Sharding(strategy="range", replication_factor=1) if is_sharded else None
 

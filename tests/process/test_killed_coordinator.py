@@ -46,6 +46,7 @@ def test_an_operator_sees_and_ends_what_a_killed_client_has_left(cluster_of, cap
         assert db.count() == 10
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied")
 async def test_no_money_is_lost_between_shards_when_all_nodes_are_killed(tmp_path):
     plan = VerifyPlan(seconds=1.5, faults=("kill",), workload="bank", keys=10, shards=3)

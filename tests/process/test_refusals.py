@@ -103,6 +103,7 @@ def test_a_port_in_use_is_one_clear_line(single, tmp_path):
     assert ran.stderr.count("\n") == 1
 
 
+@pytest.mark.long
 def test_python_without_assertions_is_refused(tmp_path):
     start = [sys.executable, "-O", "-m", "aegis_replication.cli.main", "node", "start", *PORTS]
 

@@ -53,6 +53,7 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
     assert [json.loads(line) for line in aegis("export").splitlines()] == lines
 
 
+@pytest.mark.long
 def test_the_proof_holds_on_shards_while_a_node_joins_and_another_is_lost(cluster_of, monkeypatch):
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 2000))
     cluster = cluster_of(sharding=Sharding(shard_count=2))

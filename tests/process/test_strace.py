@@ -167,6 +167,7 @@ async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_
     assert await asyncio.to_thread(replies_too_early, cluster, tmp_path) == []
 
 
+@pytest.mark.long
 async def test_a_reply_before_the_flush_is_seen(cluster_of, tmp_path):
     """The proof that the test above can fail."""
     cluster = cluster_of(changed="calm,reply-before-flush", options=("--loop", "asyncio"))

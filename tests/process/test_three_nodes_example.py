@@ -68,6 +68,7 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
     made.kill_all()
 
 
+@pytest.mark.long
 async def test_three_programs_survive_a_kill_and_take_in_a_fourth(programs: Programs, tmp_path: Path) -> None:
     for name in ("n1", "n2", "n3"):
         programs.start(name)

@@ -56,6 +56,7 @@ async def test_a_stall_is_told_with_its_fault_and_whether_a_majority_was_there(t
     assert report.longest_stall_with_majority_ms < report.longest_stall_ms
 
 
+@pytest.mark.long
 async def test_bad_disks_and_clocks_break_no_promise(tmp_path):
     schedule = [
         Fault("clock", 0.5, 0.8, 0, 2, False, "jump", -1900.0),
@@ -134,6 +135,7 @@ async def test_writes_go_on_when_the_leaders_links_carry_nothing_any_more(tmp_pa
     assert figures["writes_acknowledged"] > 0
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied")
 def test_what_a_run_recorded_can_be_judged_again(tmp_path, capfdbinary):
     path = tmp_path / "history.jsonl"

@@ -39,12 +39,14 @@ def test_a_machine_that_takes_the_first_of_a_set_is_found_out() -> None:
     assert "SetOrder depends on the order of a set" in report.violations[0].detail
 
 
+@pytest.mark.long
 def test_a_state_that_differs_is_found_out_though_no_result_shows_it() -> None:
     report = run_many([42], machine=f"{MACHINES}:SilentSetOrder")
 
     assert [violation.invariant for violation in report.violations] == ["equal in every process"]
 
 
+@pytest.mark.long
 def test_a_machine_that_asks_for_the_local_date_is_found_out() -> None:
     report = run_many([42], machine=f"{MACHINES}:LocalDate")
 

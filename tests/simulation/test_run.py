@@ -17,6 +17,7 @@ def good() -> Report:
     return run(1)
 
 
+@pytest.mark.long
 def test_reports_are_told_as_they_come_and_add_up(good: Report) -> None:
     told: list[tuple[int, Report]] = []
 

@@ -34,6 +34,7 @@ def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report])
     assert report.operations_acknowledged > 100
 
 
+@pytest.mark.long
 def test_the_command_plays_the_same_run_in_another_process(played: dict[int, Report]) -> None:
     arguments = ["simulate", "--shards", "3", "--seed", "1", "-o", "json"]
     command = [sys.executable, "-m", "aegis_replication.cli.main", *arguments]
@@ -44,6 +45,7 @@ def test_the_command_plays_the_same_run_in_another_process(played: dict[int, Rep
     assert (said["shards"], said["trace_digest"]) == (3, combine({1: played[1]}).trace_digest)
 
 
+@pytest.mark.long
 def test_a_mistake_is_found_and_its_recording_plays_it_again(tmp_path: Path) -> None:
     report = run_many(range(20), mutant="freed_before_settled", workers=1, stop_at_first=True)
     save_recording(tmp_path / "run.json", report)

@@ -25,6 +25,7 @@ def test_an_older_program_meets_no_command_that_it_cannot_read() -> None:
     assert [each.invariant for each in mistaken.failures] == ["all members read the log"]
 
 
+@pytest.mark.long
 def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> None:
     report = run_many(range(20), mutant="read_overlooks_lock", workers=1, stop_at_first=True)
 

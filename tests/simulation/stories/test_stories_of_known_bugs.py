@@ -59,6 +59,7 @@ def test_all_nodes_start_again_and_again_while_snapshots_are_taken() -> None:
     assert all(host.replica(GROUP).snapshots.newest is not None for host in cluster.hosts.values())
 
 
+@pytest.mark.long
 def test_a_follower_that_loses_power_in_any_call_while_it_takes_a_snapshot_starts_and_is_level_again() -> None:
     """rqlite#2759, etcd#17780, #13766: state and applied index apart after a crash in the middle of a restore."""
     for call in range(1, 40):

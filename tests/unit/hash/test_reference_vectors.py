@@ -93,6 +93,7 @@ def test_rendezvous_is_even(node_count: int, limit: float) -> None:
     assert min(counts.values()) / (counts.total() / node_count) >= 0.92
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "limit"),
     [(lambda: JumpHash(10), 1.03), (lambda: MaglevHash(nodes=[f"n{i}" for i in range(10)]), 1.03),
@@ -112,6 +113,7 @@ def test_maglev_shares_are_equal_within_one_percent() -> None:
     assert stats.min_over_mean > 0.99
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "over_ideal"),
     [("ring", 1.3), ("rendezvous", 1.05), ("jump", 1.05), ("anchor", 1.05), ("maglev", 1.10), ("bounded_load", 1.5)],
@@ -128,6 +130,7 @@ def test_adding_the_eleventh_node_moves_little_more_than_its_share(algorithm: st
         assert {now for _, now in moved} == {"node-10"}, "a key moved between two nodes that stayed"
 
 
+@pytest.mark.long
 def test_a_heavier_rendezvous_node_takes_exactly_its_part() -> None:
     nodes = [Node(f"n{index}", weight=2.0) for index in range(5)]
     placement = RendezvousHash(nodes=nodes)

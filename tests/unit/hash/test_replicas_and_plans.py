@@ -79,6 +79,7 @@ def test_one_spread_label_may_stand_alone() -> None:
 # --- plans, statistics, explanations --------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_plan_says_what_really_moves(algorithm: str) -> None:
     before = placement(algorithm, *(f"n{index}" for index in range(5)))
@@ -121,6 +122,7 @@ def test_plan_between_algorithms_and_hash_functions_is_estimated() -> None:
     assert ring.diff(MaglevHash(nodes=["n1", "n2"])).exact
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_statistics_agree_with_counting(algorithm: str) -> None:
     made = placement(algorithm, *(f"n{index}" for index in range(5)))

@@ -361,6 +361,7 @@ def test_mutant_flushed_before_says_what_was_written(monkeypatch: pytest.MonkeyP
     assert "CorruptRecord" in violations_of("boasting")
 
 
+@pytest.mark.long
 def test_mutant_a_segment_goes_before_what_was_carried_is_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Recycler, "_announce", lambda recycler, oldest: True)
 

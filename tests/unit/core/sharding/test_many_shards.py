@@ -1,9 +1,12 @@
 """With many shards on a node, heartbeats are rare and leave together, and a killed leader is still replaced soon."""
 
+import pytest
+
 from aegis_replication._core.consensus.messages import AppendEntries
 from tests.support.sharded_engines import ShardedEngines
 
 
+@pytest.mark.long
 def test_heartbeats_of_many_shards_are_rare_and_share_one_grid():
     cluster, sent = ShardedEngines(shards=64), []
     cluster.pass_time(400)  # the first heartbeat of a new leader is off the grid
