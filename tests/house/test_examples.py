@@ -27,7 +27,7 @@ LAST = {
     "sharded_orders.py": "each order is there once: True",
     "watch_the_cluster.py": "still degraded",
 }
-LONG = {"bank.py", "secure_cluster.py", "sharded_accounts.py", "sharded_orders.py"}
+LONG = LAST.keys() - {"kv.py", "replicated_class.py", "raft_node.py", "embedded.py", "sync_client.py"}
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])

@@ -27,6 +27,8 @@ from aegis_replication.vector_clock import (
 )
 from tests.laws import clock_laws as laws
 
+pytestmark = pytest.mark.long
+
 Entry: TypeAlias = tuple[int, tuple[Any, ...]]
 
 # Any counterexample will do, so none is shrunk.

@@ -5,6 +5,9 @@ from hypothesis import example, given
 
 from tests.laws.crdt_histories import LIVES, Step, steps
 from tests.laws.crdt_laws import LAWS
+from tests.support.variants import long
+
+MIXED_MAPS = [name for name in LIVES if name.startswith("ORMap of ")]
 
 # Histories on which a type once broke a law: tried before any other.
 ONCE_BROKEN: dict[str, list[list[Step]]] = {
@@ -15,7 +18,7 @@ ONCE_BROKEN: dict[str, list[list[Step]]] = {
 }
 
 
-@pytest.mark.parametrize("name", LIVES)
+@pytest.mark.parametrize("name", [*(name for name in LIVES if name not in MIXED_MAPS), *long(*MIXED_MAPS)])
 def test_type_keeps_the_laws(name: str) -> None:
     """All laws judge the same histories: to draw one costs as much as to judge it."""
 

@@ -4,6 +4,7 @@ import dataclasses
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
@@ -215,6 +216,7 @@ def damaged(draw: some.DrawFn) -> bytes:
     return bytes(data)
 
 
+@pytest.mark.long
 @given(damaged() | some.binary(max_size=40))
 @settings(max_examples=500)
 def test_whatever_comes_in_is_a_command_or_an_invalid_one_and_never_another_error(data: bytes) -> None:
@@ -284,6 +286,7 @@ class SessionTwin:
         return results[sequence]
 
 
+@pytest.mark.long
 @given(some.lists(some.tuples(some.integers(0, 30), some.lists(opens | writes, min_size=1, max_size=5)), max_size=25))
 @settings(max_examples=300)
 def test_sessions_are_what_their_whole_history_says(history: list[tuple[int, list[tuple[Any, ...]]]]) -> None:

@@ -91,6 +91,7 @@ def test_a_prefix_scan_misses_nothing(name: str, case: st.DataObject) -> None:
     laws.a_prefix_scan_misses_nothing(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), prefix)
 
 
+@pytest.mark.long
 @given(
     lists=st.dictionaries(st.text(max_size=2), st.lists(laws.scalars, max_size=3), max_size=4), default=st.booleans()
 )

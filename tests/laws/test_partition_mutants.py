@@ -30,6 +30,8 @@ from aegis_replication.partition import (
 )
 from tests.laws import partition_laws as laws
 
+pytestmark = pytest.mark.long
+
 # Any counterexample will do, so none is shrunk.
 SEARCH = settings(max_examples=1_000, database=None, deadline=None, phases=[Phase.generate])
 

@@ -12,6 +12,7 @@ EVERY = sorted(MAKERS)
 EXACT = ["ring", "ketama", "maglev", "bounded_load"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), keys=laws.keys, replicas=st.integers(1, 10))
 def test_a_placement_keeps_the_laws_of_lookups(

@@ -33,6 +33,8 @@ from aegis_replication.hash.ring import RingView
 from tests.laws import placement_laws as laws
 from tests.laws.placement_laws import MAKERS
 
+pytestmark = pytest.mark.long
+
 Keys = Sequence[Any]
 # Any counterexample will do, so none is shrunk.
 SEARCH = settings(max_examples=400, database=None, deadline=None, phases=[Phase.generate])
@@ -73,7 +75,6 @@ class LastPointWins(HashRing):
         return iter(by_position.values())
 
 
-@pytest.mark.long
 def test_colliding_points_must_not_replace_each_other() -> None:
     def crowded(kind: type[HashRing]) -> laws.Make:
         return lambda nodes: kind(4, nodes=nodes, hash_function=CROWDED)
@@ -89,7 +90,6 @@ def with_leaver(make: laws.Make) -> st.SearchStrategy[tuple[Any, ...]]:
     )
 
 
-@pytest.mark.long
 def test_the_circle_must_wrap(monkeypatch: pytest.MonkeyPatch) -> None:
     def locate(self: RingView, position: int) -> str:
         index = ring.bisect_left(self.points, position)

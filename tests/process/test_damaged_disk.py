@@ -136,6 +136,7 @@ async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_b
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
+@pytest.mark.long
 async def test_what_no_running_node_holds_whole_stops_writes_until_one_does(cluster_of):
     cluster = cluster_of(changed="calm")
     await asyncio.to_thread(start_all, cluster)
@@ -176,6 +177,7 @@ def aegis(cluster, *words: str) -> subprocess.CompletedProcess[str]:
     return ORIGINAL.run(*words, text=True, timeout=HUNG_SECONDS, **own)
 
 
+@pytest.mark.long
 async def test_a_log_that_can_not_be_repaired_goes_aside_and_its_node_is_added_anew(cluster_of):
     cluster = cluster_of(changed="calm")
     leader = await asyncio.to_thread(start_all, cluster)

@@ -129,6 +129,7 @@ def test_a_backup_under_load_becomes_a_new_cluster_of_three(cluster_of, tmp_path
     assert "a restore never overwrites data" in refused.stderr
 
 
+@pytest.mark.long
 def test_one_survivor_of_three_is_recovered_and_grows_to_three_again(cluster_of):
     cluster = cluster_of()
     cluster.start()

@@ -114,6 +114,7 @@ async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsy
             assert own[key] == row[key], key
 
 
+@pytest.mark.long
 async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(cluster_of):
     cluster = cluster_of(http=True, count=1)
     await asyncio.to_thread(start_all, cluster)

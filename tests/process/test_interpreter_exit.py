@@ -36,6 +36,7 @@ for each in unfinished:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "last_line"),
     [

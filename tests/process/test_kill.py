@@ -61,7 +61,7 @@ async def test_nothing_acknowledged_is_lost_in_rounds_of_kill_9(cluster_of, load
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
-@pytest.mark.parametrize("flushing", ["inline", "aside"])
+@pytest.mark.parametrize("flushing", ["inline", pytest.param("aside", marks=pytest.mark.long)])
 async def test_nothing_acknowledged_is_lost_to_power_cuts(cluster_of, loaded, flushing):
     cluster = cluster_of(changed="power-cut" if flushing == "inline" else "power-cut,aside")
 
@@ -71,6 +71,7 @@ async def test_nothing_acknowledged_is_lost_to_power_cuts(cluster_of, loaded, fl
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
+@pytest.mark.long
 async def test_a_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, loaded):
     """The proof that the test above can fail: the same rounds on nodes that answer before they flush."""
     cluster = cluster_of(changed="calm,power-cut,reply-before-flush")

@@ -60,6 +60,7 @@ def test_a_single_node_speaks_of_no_others_when_it_stops(cluster_of):
     assert "leadership transfer did not complete" not in text
 
 
+@pytest.mark.long
 def test_a_node_whose_log_nobody_reads_serves_and_stops(cluster_of):
     """The pipe of a log driver that hangs is full from the first line on."""
     cluster = cluster_of(count=1)

@@ -134,6 +134,7 @@ async def replaced(operator, old: str, new) -> None:
             return
 
 
+@pytest.mark.long
 def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(cluster_of):
     """As in bugs of others (rethinkdb 5289, openraft 2002): the same name with an empty log made two quorums."""
     cluster = started(cluster_of(changed="calm"))
@@ -332,6 +333,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     assert why.replace("refuses its connections", "refuses connections from n4") in listed
 
 
+@pytest.mark.long
 def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     cluster = aegis.cluster
     leader = cluster.wait_leader()

@@ -10,7 +10,6 @@ import pytest
 
 from aegis_replication._client.client import Client, connect
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
-from tests.support.variants import long
 from tests.support.waiting import start_all, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -82,7 +81,8 @@ class Readers:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("lease", [True, *long(False)])
+@pytest.mark.long
+@pytest.mark.parametrize("lease", [True, False])
 async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of, lease):
     cluster = cluster_of()
     await asyncio.to_thread(start_all, cluster)

@@ -39,6 +39,7 @@ def test_a_command_ends_when_its_time_is_over(words: list[str], code: int) -> No
     assert "the DNS lookup of n1.silent timed out" in done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_a_node_that_looks_for_its_peers_ends_when_it_is_told_to(loop: str, tmp_path: Path) -> None:
     clients, peers = free_ports(2)

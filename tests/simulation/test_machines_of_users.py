@@ -54,6 +54,7 @@ def test_a_machine_that_asks_for_the_local_date_is_found_out() -> None:
     assert "on the machine's time zone" in violation.detail
 
 
+@pytest.mark.long
 def test_a_worker_that_is_gone_is_not_waited_for() -> None:
     with pytest.raises(AegisError, match="a worker process was killed"):
         run_many(range(2), machine=f"{MACHINES}:Vanishing")

@@ -24,6 +24,14 @@ def played() -> dict[int, Report]:
     return {seed: run(seed, shards=shards) for seed, shards in SMOKE.items()}
 
 
+def test_a_run_with_shards_violates_no_invariant() -> None:
+    report = run(1, shards=3)
+
+    assert report.is_good, "\n\n".join(map(str, report.failures))
+    assert report.operations_acknowledged
+
+
+@pytest.mark.long
 def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report]) -> None:
     report = combine(played)
 

@@ -7,6 +7,14 @@ from aegis_replication.simulation import run, run_many
 from aegis_replication.simulation.recording import save_recording
 
 
+def test_a_run_with_transactions_violates_no_invariant() -> None:
+    report = run(195, transactions=True)
+
+    assert report.is_good, "\n".join(map(str, report.failures))
+    assert report.transactions
+
+
+@pytest.mark.long
 def test_transactions_keep_their_promises_under_faults() -> None:
     report = run_many([0, 195], transactions=True, workers=1)  # 195: the leaders of two shards never spoke before
 

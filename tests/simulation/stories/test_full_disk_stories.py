@@ -71,6 +71,7 @@ def test_a_node_starts_on_a_full_disk_and_still_votes() -> None:
     assert cluster.get("first") == b"1"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_what_found_no_room_is_written_as_soon_as_there_is_some(seed: int) -> None:
     """Where each write takes new blocks, one that is under way may find none."""

@@ -321,6 +321,7 @@ def test_nodes_and_clients_do_not_import_numpy():
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.long
 def test_completion_scripts_are_accepted_by_their_shell(aegis, tmp_path: Path):
     script = tmp_path / "aegis.bash"
     script.write_text(aegis("completion", "bash").out)
@@ -349,6 +350,7 @@ def test_the_page_of_commands_names_every_command_and_exit_code():
     assert codes == {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
 
 
+@pytest.mark.long
 def test_every_whole_number_of_every_command_refuses_a_fraction():
     app, asked = make_app(), set()
 

@@ -17,6 +17,7 @@ def test_plan_draws_the_balance(aegis):
     assert lines[4].startswith("ring of 3 nodes: the fullest has 1.")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHMS))
 def test_plan_as_json_is_what_the_library_says(aegis, algorithm):
     ran = aegis("ring", "plan", "--nodes", "3", "--add", "n4", "--algorithm", algorithm, "-o", "json")

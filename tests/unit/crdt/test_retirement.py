@@ -29,6 +29,7 @@ from aegis_replication.errors import (
 from aegis_replication.vector_clock import VersionVector
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "change"),
     [

@@ -135,6 +135,7 @@ def test_a_change_computes_nothing_anew_for_the_nodes_that_stay(algorithm: str) 
         assert not [key for key in hashed if key.startswith(b"n") and not key.startswith(b"new")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("made", [lambda **given: HashRing(7, **given), KetamaRing], ids=["ring", "ketama"])
 def test_a_ring_that_changed_looks_up_by_the_tables_of_a_new_one(made: Any) -> None:
     random = Random(5)
@@ -424,6 +425,7 @@ def test_colliding_points_belong_to_the_lesser_name_and_come_back() -> None:
     assert ring.get_node("k") == "b"
 
 
+@pytest.mark.long
 def test_ring_with_many_more_points_than_slots_is_still_exact() -> None:
     ring = HashRing(3_000, nodes=[f"n{index}" for index in range(40)])
     view = ring._view()

@@ -100,6 +100,7 @@ def test_plan_says_what_really_moves(algorithm: str) -> None:
     assert before.diff(before).moves == ()
 
 
+@pytest.mark.long
 def test_plan_for_replicas_keeps_to_the_ideal() -> None:
     before = RendezvousHash(nodes=[Node(f"n{index}", labels={"zone": "abc"[index % 3]}) for index in range(12)])
     after = before.copy()
@@ -113,6 +114,7 @@ def test_plan_for_replicas_keeps_to_the_ideal() -> None:
     assert all(move.source in {"n0", "n3", "n6", "n9"} for move in plan.moves)
 
 
+@pytest.mark.long
 def test_plan_between_algorithms_and_hash_functions_is_estimated() -> None:
     ring, other = HashRing(nodes=["n1", "n2"]), HashRing(nodes=["n1", "n2"], hash_function="blake2b_64")
 

@@ -90,6 +90,7 @@ async def test_a_cancelled_stop_wakes_those_who_wait_for_a_leader() -> None:
             await waiting
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_a_client_stays_usable_after_any_cancelled_call(shards: int | None, tmp_path: Path) -> None:
     files = (tmp_path / f"{number}.backup" for number in itertools.count())

@@ -83,6 +83,7 @@ def test_a_log_start_carried_forward_does_not_undo_what_came_after(lab: Lab) -> 
     assert found.entries == list(lab.entries(21, 24, 6, 5))
 
 
+@pytest.mark.long
 def test_a_thousand_groups_of_which_ten_write_keep_the_log_small() -> None:
     lab = Lab(segment_bytes=MIB)
     lab.start()

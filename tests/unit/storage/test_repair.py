@@ -69,7 +69,8 @@ def is_true(found: dict[int, RecoveredGroup], truth: dict[int, RecoveredGroup]) 
     return True
 
 
-@pytest.mark.parametrize("what", ["bit", *long("byte")])
+@pytest.mark.long
+@pytest.mark.parametrize("what", ["bit", "byte"])
 def test_whatever_is_damaged_is_put_right_known_or_refused_by_name(what: str) -> None:
     lab, truth, end = small_log()
     random = Random(3)
@@ -113,6 +114,7 @@ def cancelling_bits(size: int) -> list[int]:
     return []
 
 
+@pytest.mark.long
 def test_three_wrong_bits_of_a_payload_are_never_taken_for_one() -> None:
     """With a fourth bit turned the checksum would be right, for a payload that nobody wrote."""
     lab = Lab(memory=MemoryFiles())

@@ -92,6 +92,7 @@ async def test_half_handshakes_are_closed_after_their_deadline(sandbox: Any, unt
     await until(lambda: not port.open_connections)
 
 
+@pytest.mark.long
 @pytest.mark.tcp_only
 async def test_500_idle_connections_leave_a_client_served(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()

@@ -18,6 +18,7 @@ def test_heartbeats_of_many_shards_are_rare_and_share_one_grid():
     assert (len(set(times)), len(times)) == (5, 5 * 64 * 2)
 
 
+@pytest.mark.long
 def test_a_killed_leader_is_replaced_before_the_longer_timeout():
     cluster = ShardedEngines(shards=64)
     assert cluster.raft("n2").config.election_timeout_min_ms == 600

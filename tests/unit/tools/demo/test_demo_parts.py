@@ -47,6 +47,7 @@ def test_a_free_port_is_kept_for_a_node_that_is_not_there_yet():
         node.listen()
 
 
+@pytest.mark.long
 def test_every_named_character_is_a_record():
     records = dict(unicode_records())
 
