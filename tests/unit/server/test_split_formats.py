@@ -9,10 +9,12 @@ from aegis_replication.cluster import Cluster
 
 
 @pytest.mark.parametrize(("format", "command"), [(3, Split), (4, CountedSplit)])
-async def test_a_split_has_totals_from_format_4_on(format, command, monkeypatch):
+async def test_a_split_has_totals_from_format_4_on(format, command, monkeypatch, tmp_path):
     proposed, propose = [], Splitter._propose
     monkeypatch.setattr(Splitter, "_propose", lambda self, each: proposed.append(type(each)) or propose(self, each))
-    async with aegis.LocalCluster(1, shards=1, store="disk", format_highest=format, timeout=60) as local:
+    async with aegis.LocalCluster(
+        1, directory=tmp_path, shards=1, store="disk", format_highest=format, timeout=60
+    ) as local:
         db = local.client()
         for number in range(20):
             await db.put(str(number), "value")
