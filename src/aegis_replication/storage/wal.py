@@ -271,20 +271,18 @@ class Wal:
             if is_plain:
                 self._unflushed[segment] = position_of(segment.id, start + sum(map(len, buffers)))
             del unwritten[0]
-        if durable:
+        if durable and (self._unflushed or self._to_close):
             self._sync()
+        elif durable:  # all was written through durable handles
+            self._flushed = self.current.id << 32 | self._offset
 
     def _sync(self) -> None:
         """Flush every segment with writes that wait for it."""
-        end = self.current.id << 32 | self._offset
-        if not (self._unflushed or self._to_close):  # all was written through durable handles
-            self._flushed = end
-            return
         for segment in self._unflushed:
             # The system reports a failed write once to each open file, and a helper that died in its flush may have
             # taken that report with it. So the other handle is asked, not the one that the helper had.
             self._files.sync(segment.durable)
-        self._note_flushed(end)
+        self._note_flushed(self.end)
 
     # --- flushing, and errors ---
 

@@ -107,7 +107,7 @@ class Turn:
         engine, host = self.engine, self._host
         for _ in range(_PASSES):
             effects = engine.take_effects()
-            if not effects:
+            if not (effects.messages or effects.writes or effects.replies or effects):  # the usual ones first
                 return
             if effects.leased:
                 engine.release_leased(effects, host.now_ms())

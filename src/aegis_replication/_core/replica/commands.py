@@ -114,7 +114,7 @@ class Commands:
         """
         if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
             return False  # commands accumulate during a flush, a pause, a leadership transfer or a split
-        if self._raft.configuration.needs_lift:
+        if self._raft.configurations.current.needs_lift:
             return False
         waiting = self._waiting
         return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)
