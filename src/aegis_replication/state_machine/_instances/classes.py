@@ -44,5 +44,8 @@ class InstanceClass(Protocol):
     def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> Parts:
         """Return `instance` as of this call, in parts that are built on demand."""
 
+    def normalize_row(self, row: bytes) -> list[Any]:
+        """Return the clock of a row's instance, followed by what `encode_parts` returns with `omit_initial`."""
+
     def decode_parts(self, parts: dict[str, list[bytes]]) -> Generator[None, None, dict[str, Any]]:
         """Return the values that `encode_parts` wrote, in steps."""

@@ -85,7 +85,7 @@ def comparable_table(cls: InstanceClass, table: InstanceTable) -> Iterator[bytes
     return (
         _encode((cls.kind, row[0], row[2], part))
         for row in chain.from_iterable(table.rows.snapshot(_COMPARED_BYTES))
-        for part in (normalize(cls.decode_row(row[1])) if row[1] else residents.pop(row[0]))
+        for part in (cls.normalize_row(row[1]) if row[1] else residents.pop(row[0]))
     )
 
 

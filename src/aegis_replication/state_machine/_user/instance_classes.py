@@ -8,7 +8,8 @@ import msgspec
 from aegis_replication.errors import UNDECODABLE, ConfigError, IncompatibleVersion
 from aegis_replication.state_machine._instances.classes import Instance, Parts
 from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.machine import UserMachine, instance_of
+from aegis_replication.state_machine._user.journal import TrackedDict
+from aegis_replication.state_machine._user.machine import PIECE_BYTES, UserMachine, instance_of
 from aegis_replication.state_machine._user.shapes import CompletingCodec
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
@@ -97,6 +98,18 @@ class ClassRunner(UserMachine):
         if omit_initial:
             frozen = [(name, self._unless_begun(name, parts)) for name, parts in frozen]
         return ((name, part) for name, parts in frozen for part in parts)
+
+    def normalize_row(self, row: bytes) -> list[Any]:
+        """Return the clock of a row's instance, followed by what `encode_parts` returns with `omit_initial`."""
+        instance = self.decode_row(row)
+        normal: list[Any] = [instance.clock_ms]
+        for name, encode, _ in self._row_codecs:
+            value = instance.values[name]
+            if isinstance(value, TrackedDict) or len(encoded := encode(value)) > PIECE_BYTES:
+                normal += [(name, part) for part in self._unless_begun(name, self._attributes[name].freeze(value))]
+            elif encoded != self._initial[name]:  # the same result for a value in one part, at a third of the cost
+                normal.append((name, encoded))
+        return normal
 
 
 def check_classes(machines: object, setting: str = "machines") -> Classes:
