@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import warnings
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -226,6 +227,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self._all_links = [self._exchange.links, self._replicas.links]
         self._polls = Polls(self._connector, self._random, self._all_links)
         self._renewals = Renewals()
+        self._contended_locks = deque(maxlen=64)
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
         self._router = self._home.router

@@ -1,5 +1,6 @@
 """The client's calls for watches, expiry, leases, locks and elections."""
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
@@ -30,6 +31,7 @@ class CoordinationClient:
     """The part of Client that watches keys, lets them expire, and holds locks."""
 
     _renewals: Renewals
+    _contended_locks: deque[bytes]
     _topology: Callable[..., Awaitable[Topology]]
     _read: Callable[..., Awaitable[Any]]
     _write: Callable[..., Coroutine[Any, Any, Any]]
@@ -158,4 +160,5 @@ class CoordinationClient:
         """Return the lock of `recipe`, whose holder stores `value`."""
         label = f"lock {text_key(name).decode(errors='replace')!r}"
         make_lease = partial(self._lease, ttl_ms_of(ttl, LEASE_TTL_MS_MIN), label)
-        return Lock(recipe, value, timeout, make_lease, lambda batch: self._write(batch, QUORUM, None, name=label))
+        write = partial(self._write, consistency=QUORUM, timeout=None, name=label)
+        return Lock(recipe, value, timeout, make_lease, write, self._contended_locks)

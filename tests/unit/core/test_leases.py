@@ -48,6 +48,15 @@ def test_the_first_waiter_of_a_lock_tries_without_another_read_and_reads_if_that
     assert [*map(type, taken)] == [Read, Wait, Batch, Read]
 
 
+def test_a_contended_lock_is_queued_for_before_it_is_read_unless_the_caller_does_not_wait():
+    recipe = Recipe(b"locks", b"a")
+
+    first, trying = (next(recipe.acquire(7, b"", waits=waits, is_contended=True)) for waits in (True, False))
+
+    assert first.operations == (Store(waiter(7, 1)[0], b"+", 7),)
+    assert trying.start == recipe.prefix
+
+
 def test_a_handoff_depends_on_the_fence_and_on_the_first_waiter():
     first = waiter(9, 3, b"+name")
 

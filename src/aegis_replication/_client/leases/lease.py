@@ -73,17 +73,18 @@ class Lease:
         if self.lost.is_set() and error is None:
             raise self._error()
 
-    async def _start(self) -> None:
-        """Start the lease. If there are several shards, each grants it at its first use there."""
+    async def _start(self, *, is_lazy: bool = False) -> Topology:
+        """Start the lease. If `is_lazy` or there are several shards, each shard grants it at its first use there."""
         if self._topology is not None:
             raise InvalidArgument("this lease has already been started: call lease() again")
         self._topology = await self._connect()
-        if len(self._topology.layout.map) == 1:
+        if not is_lazy and len(self._topology.layout.map) == 1:
             try:
                 await self._cover(b"")
             except BaseException:
                 await self._end()
                 raise
+        return self._topology
 
     def _guard_task(self) -> None:
         """Arrange for the current task to be cancelled if the lease is lost."""

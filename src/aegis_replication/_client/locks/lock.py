@@ -1,6 +1,7 @@
 """Locks and semaphores: the requests behind the steps of a recipe."""
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -47,11 +48,14 @@ class Lock:
         timeout: float | None,
         make_lease: Callable[[], Lease],
         write: Callable[[Batch], Coroutine[Any, Any, Any]],
+        contended: deque[bytes],
     ) -> None:
+        """`contended` holds the prefixes of the locks that had waiters when this client last acquired them."""
         self._seconds = None if timeout is None else real_number(timeout)
         if timeout is not None and (self._seconds is None or not self._seconds >= 0):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write
+        self._contended = contended
         self._holders: dict[object, Held] = {}  # by task or thread
 
     async def __aenter__(self) -> Held:
@@ -80,7 +84,10 @@ class Lock:
                 if not isinstance(error, LeaseLost):
                     raise
             else:
+                if self._recipe.prefix in self._contended:
+                    self._contended.remove(self._recipe.prefix)
                 if handoff is not None:
+                    self._contended.append(self._recipe.prefix)
                     lease._last_write = partial(self._write, handoff)
                 held = self._holders[owner] = Held(lease, fence)
                 return held
@@ -92,18 +99,11 @@ class Lock:
 
     async def _run_recipe(self, lease: Lease, deadline: float | None) -> Acquired:
         """Start `lease`, and execute the steps of an acquisition. Raises NotAcquired at `deadline`."""
-        topology = await lease._connect()
-        steps = self._recipe.acquire(lease.id, self._value, waits=self._seconds != 0)
-        first = next(steps)
-        assert isinstance(first, Read), f"a recipe begins with {first}"
-        reading = topology.exchange.loop.create_task(_read(topology, first))  # concurrently with the grant
-        result: Any
-        try:
-            await lease._start()
-            result, positions = await reading
-        finally:
-            reading.cancel()
-            reading.add_done_callback(ignore_error)
+        topology = await lease._start(is_lazy=True)
+        is_contended = self._recipe.prefix in self._contended
+        steps = self._recipe.acquire(lease.id, self._value, waits=self._seconds != 0, is_contended=is_contended)
+        result: Any = None
+        positions: dict[Shard, Position] = {}
         while True:
             try:
                 step = steps.send(result)
@@ -119,11 +119,25 @@ class Lock:
                 except TimeoutError:
                     break
             else:
-                for operation in step.operations:
-                    if isinstance(operation, Store):
-                        await lease._cover(operation.key)
-                result = await self._write(step)
+                result = await self._write_with_lease(topology, step, lease)
         raise NotAcquired(f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer")
+
+    async def _write_with_lease(self, topology: Topology, batch: Batch, lease: Lease) -> Any:
+        """Write `batch`, and return its result. If it needs a grant of `lease`, both usually share one log entry."""
+        key = next((operation.key for operation in batch.operations if isinstance(operation, Store)), None)
+        if key is None:
+            return await self._write(batch)
+        # Both tasks start in one iteration of the event loop, so their requests leave together and in this order.
+        granting, writing = map(topology.exchange.loop.create_task, (lease._cover(key), self._write(batch)))
+        try:
+            await granting
+            with suppress(LeaseLost):  # the batch may have overtaken the grant, and had no effect then
+                return await writing
+        finally:
+            for task in (granting, writing):
+                task.cancel()
+                task.add_done_callback(ignore_error)
+        return await self._write(batch)
 
 
 async def _read(topology: Topology, span: Span) -> tuple[list[Selection], dict[Shard, Position]]:

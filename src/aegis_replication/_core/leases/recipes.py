@@ -63,14 +63,20 @@ class Recipe:
         """Return the key that exists while `slot` is held."""
         return b"%b%d" % (self._holders, slot)
 
-    def acquire(self, lease: int, value: bytes, *, waits: bool) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
+    def acquire(
+        self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False
+    ) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
         """Yield steps, each of which is sent its result, until a slot is acquired.
 
-        Without `waits`, return None instead of queueing. If a step fails, the caller must revoke `lease`.
+        Without `waits`, return None instead of queueing. If a step fails, the caller must revoke `lease`. If the
+        lock `is_contended`, join the queue without reading it first.
         """
         own, first_slot = b"%b%016x" % (self._waiters, lease), self.holder_key(0)
         accepts_handoff = self.slots == 1 and len(value) <= _HANDOFF_VALUE_BYTES_MAX
-        was_queued = False
+        enqueue = Batch((Store(own, _ACCEPTS_HANDOFF + value if accepts_handoff else b"", lease),))
+        was_queued = waits and is_contended and self.slots == 1
+        if was_queued:
+            yield enqueue
         while True:
             pages: Sequence[Selection] = yield Read(self.prefix, prefix_end(self.prefix))
             items = {key: item for page in pages for key, item in page.items}
@@ -90,7 +96,7 @@ class Recipe:
                 if not waits:
                     return None
                 if own not in items:
-                    yield Batch((Store(own, _ACCEPTS_HANDOFF + value if accepts_handoff else b"", lease),))
+                    yield enqueue
                     # A newcomer can't be first until `ahead` is gone. A waiter whose key vanished may hold the lock.
                     if ahead and len(pages) == 1 and not was_queued:
                         yield Wait(ahead, ahead + b"\0")

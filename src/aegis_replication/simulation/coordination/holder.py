@@ -143,7 +143,8 @@ class Holder(CoordinatingClient):
     def _acquire(self, recipe: Recipe) -> Script:
         """Execute the steps of `recipe`, and return its result; None if the attempt is given up."""
         tokens = {key: token for key, (token, _) in self._slots.items()}
-        steps = recipe.acquire(self._lease.id, b"", waits=self._random.random() < 0.9)
+        drawn = self._random.random()
+        steps = recipe.acquire(self._lease.id, b"", waits=drawn < 0.9, is_contended=drawn < 0.3)
         result: Any = None
         positions: dict[Shard, Position] = {}
         while (yield from self._renew()):
