@@ -15,6 +15,7 @@ from aegis_replication._tools.demo.copies import compare_copies
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
+from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
 from tests.process.copies import ORIGINAL
@@ -327,7 +328,8 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")
 
-    why = "refuses its connections: n4 supports formats up to 1, but this group writes format 3: upgrade n4"
+    reason = f"n4 supports formats up to 1, but this group writes format {FORMAT_HIGHEST}: upgrade n4"
+    why = f"refuses its connections: {reason}"
     assert code == exit_codes.ERROR
     assert why in talk
     assert why.replace("refuses its connections", "refuses connections from n4") in listed
