@@ -23,12 +23,16 @@ class Account(aegis.StateMachine):
         return self.balance
 
 
-async def for_all(label: str, call: Callable[[str], Awaitable[int]]) -> set[int]:
-    """Call for each name, 500 at a time. Print the rate, and return the distinct results."""
-    results, began = set(), time.perf_counter()
+async def for_all(calls: dict[str, Callable[[str], Awaitable[int]]]) -> set[int]:
+    """Make the calls in turns, for 500 names at a time. Print their rates, and return the last call's results."""
+    results, seconds = set[int](), dict.fromkeys(calls, 0.0)
     for first in range(0, len(NAMES), 500):
-        results.update(await asyncio.gather(*map(call, NAMES[first : first + 500])))
-    print(f"{label}: {len(NAMES) / (time.perf_counter() - began):,.0f} commands a second")
+        for label, call in calls.items():
+            began = time.perf_counter()
+            returned = await asyncio.gather(*map(call, NAMES[first : first + 500]))
+            seconds[label] += time.perf_counter() - began
+        results.update(returned)
+    print(*(f"{label}: {len(NAMES) / spent:,.0f} commands a second" for label, spent in seconds.items()), sep="\n")
     return results
 
 
@@ -37,18 +41,17 @@ async def disturb(local: aegis.LocalCluster, db: aegis.Client) -> None:
     await Cluster(db).wait_at_rest()
     print("shards after a split:", len((await Cluster(db).split(await db.shard_of(NAMES[0]))).shards))
     await local.kill("n1")
-    print("killed: n1")
 
 
 async def main() -> None:
     async with aegis.LocalCluster(3, shards=8, machines=[Account], timeout=60) as local:
         db = local.client()
-        await for_all("put", lambda name: db.put(name, "5"))
-        balances = [await for_all("deposit", lambda name: db.instance(Account, name).deposit(5))]
+        deposit = lambda name: db.instance(Account, name).deposit(5)  # noqa: E731
+        balances = [await for_all({"put": lambda name: db.put(name, "5"), "deposit": deposit})]
         disturbing, is_last = asyncio.create_task(disturb(local, db)), False
         while not is_last:
             is_last = bool((await asyncio.wait([disturbing], timeout=0.2))[0])
-            balances.append(await for_all("deposit, disturbed", lambda name: db.instance(Account, name).deposit(5)))
+            balances.append(await for_all({"deposit, disturbed": deposit}))
         await disturbing
         print("accounts:", len([key async for key in db.instances(Account)]))
         print("each deposit was counted once:", balances == [{5 * (turn + 1)} for turn in range(len(balances))])
