@@ -6,6 +6,7 @@ from typing import Any
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus import invariants
 from aegis_replication._core.consensus.messages import StateDigest
+from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.errors import InvariantBroken
@@ -283,9 +284,16 @@ class InvariantChecker:
             if pending.asked.is_query:
                 reads.append(operation)
                 continue
-            if position := self._position(pending):
+            if (position := self._position(pending)) and not self._was_outdated(pending):
                 placed.append((position, operation))
         return check_in_order(placed, reads)
+
+    def _was_outdated(self, pending: Pending) -> bool:
+        """Return whether a command was logged without effect, because its shard had split."""
+        if pending.session is None:
+            return False
+        answers = self.machines[pending.asked.group].model.answers
+        return answers.get((pending.session.name, pending.sequence), (0, None))[1] == ("failure", wire.OUTDATED)
 
     def _position(self, pending: Pending) -> int:
         """Return a command's position in the order of effects, or 0 if it was never applied."""
