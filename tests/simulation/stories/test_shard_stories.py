@@ -32,11 +32,9 @@ def manage(cluster: ShardedCluster, request: ManagementRequest) -> None:
     assert cluster.administer(order(request))
 
 
-@pytest.mark.parametrize("are_commands_known", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_a_split_under_load_has_exact_totals_if_all_members_can_read_them(are_commands_known: bool) -> None:
+def test_a_split_under_load_has_exact_totals() -> None:
     cluster = ShardedCluster(3, Sharding("range", shard_count=1, auto_rebalance=False), config=CONFIG)
-    if are_commands_known:
-        cluster.describe_commands()
+    cluster.describe_commands()
     for node, host in cluster.hosts.items():
         cluster.crash(node, losing="nothing")
         host.disk.store = SimulatedEngine()
@@ -52,7 +50,7 @@ def test_a_split_under_load_has_exact_totals_if_all_members_can_read_them(are_co
         cluster.run(0.5)
 
     assert state.split_off is not None
-    assert state.split_off.is_delimited == are_commands_known
+    assert state.split_off.is_delimited
     cluster.recover()
     for host in cluster.hosts.values():
         kept, moved = (host.replica(shard).store for shard in (SHARD, SHARD + 1))

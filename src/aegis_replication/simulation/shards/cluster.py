@@ -85,7 +85,7 @@ class ShardedCluster(Cluster):
         return host
 
     def describe_commands(self) -> None:
-        """Have all nodes list their commands in handshakes from their next start on, as a split with totals needs."""
+        """Have all nodes list their commands in handshakes from their next start on, as real nodes do."""
         self.commands = describe_commands(self._subject.make_machine(SESSIONS_MAX, IDLE_MS))
         for host in self.hosts.values():
             host.commands = self.commands
