@@ -25,15 +25,14 @@ class Account(aegis.StateMachine):
 
 async def for_all(calls: dict[str, Callable[[str], Awaitable[int]]]) -> set[int]:
     """Make the calls in turns, for 500 names at a time. Print their rates, and return the last call's results."""
-    results, seconds = set[int](), dict.fromkeys(calls, 0.0)
+    results, seconds = {label: set[int]() for label in calls}, dict.fromkeys(calls, 0.0)
     for first in range(0, len(NAMES), 500):
         for label, call in calls.items():
             began = time.perf_counter()
-            returned = await asyncio.gather(*map(call, NAMES[first : first + 500]))
+            results[label].update(await asyncio.gather(*map(call, NAMES[first : first + 500])))
             seconds[label] += time.perf_counter() - began
-        results.update(returned)
     print(*(f"{label}: {len(NAMES) / spent:,.0f} commands a second" for label, spent in seconds.items()), sep="\n")
-    return results
+    return results.popitem()[1]
 
 
 async def disturb(local: aegis.LocalCluster, db: aegis.Client) -> None:
