@@ -131,7 +131,10 @@ class StateComparison:
             if source == self._raft.leader:
                 if message.index:
                     self._set_wanted(message.index, source)
-                self._set_differing(dict(message.differing), effects)
+                # A delayed message may name a member whose directory was replaced by a later configuration.
+                since, known = self._raft.configuration_index, self.differing
+                named = {node: index for node, index in message.differing if index >= since or node in known}
+                self._set_differing(named, effects)
         elif self._current is not None and source in self._current.asked and message.index == self._current.index:
             is_comparable = message.digest and message.format == self._format
             self._current.answers[source] = message.digest if is_comparable else b""
