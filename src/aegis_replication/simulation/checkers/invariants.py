@@ -293,7 +293,8 @@ class InvariantChecker:
         if pending.session is None:
             return False
         answers = self.machines[pending.asked.group].model.answers
-        return answers.get((pending.session.name, pending.sequence), (0, None))[1] == ("failure", wire.OUTDATED)
+        answer: object = answers.get((pending.session.name, pending.sequence), (0, None))[1]
+        return answer == ("failure", wire.OUTDATED)
 
     def _position(self, pending: Pending) -> int:
         """Return a command's position in the order of effects, or 0 if it was never applied."""
