@@ -7,7 +7,6 @@ from typing import Any, Final
 from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
 COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged")
@@ -27,12 +26,9 @@ class DiskStoreRun(Run):
 
     def start(self) -> None:
         """Restart most nodes with the disk store, then start the other scenario."""
-        if isinstance(self.cluster, ShardedCluster):
-            self.cluster.describe_commands()
         for host in self.cluster.hosts.values():
             if self._random.random() < 0.75:
                 host.disk.store = SimulatedEngine()
-            if isinstance(self.cluster, ShardedCluster) or host.disk.store is not None:
                 self._restart(host)
         self._run.start()
 

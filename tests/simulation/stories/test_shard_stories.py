@@ -34,7 +34,6 @@ def manage(cluster: ShardedCluster, request: ManagementRequest) -> None:
 
 def test_a_split_under_load_has_exact_totals() -> None:
     cluster = ShardedCluster(3, Sharding("range", shard_count=1, auto_rebalance=False), config=CONFIG)
-    cluster.describe_commands()
     for node, host in cluster.hosts.items():
         cluster.crash(node, losing="nothing")
         host.disk.store = SimulatedEngine()

@@ -27,9 +27,7 @@ from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.simulation.shards.invariants import ShardWatch
 from aegis_replication.simulation.subject import KeyValueSubject
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 from aegis_replication.storage.base import FORMAT_SHARDED
 
 _CHUNK_BYTES: Final = 500
@@ -68,10 +66,10 @@ class ShardedCluster(Cluster):
 
     def __init__(self, nodes: int, sharding: Sharding, *, zones: int = 1, **options: Any) -> None:
         self.sharding, self._zones = sharding, zones
-        self._subject = options["machine"] = options.get("machine") or ShardSubject(Ledger())
-        self.commands = b""  # that the program of a new node reads; empty unless a run describes them
+        self.commands = b""  # that the program of a new node reads; only runs with an upgrade describe them
         # The ids and ranges of the first shards. Only the catalog knows their nodes.
         self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
+        options["machine"] = options.get("machine") or ShardSubject(Ledger())
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
         self.period_ms = self._config.election_timeout_max_ms
 
@@ -83,12 +81,6 @@ class ShardedCluster(Cluster):
         host.commands = self.commands
         host.settings.limits = replace(host.settings.limits, chunk_bytes=_CHUNK_BYTES)
         return host
-
-    def describe_commands(self) -> None:
-        """Have all nodes list their commands in handshakes from their next start on, as real nodes do."""
-        self.commands = describe_commands(self._subject.make_machine(SESSIONS_MAX, IDLE_MS))
-        for host in self.hosts.values():
-            host.commands = self.commands
 
     @property
     def catalog(self) -> Catalog:

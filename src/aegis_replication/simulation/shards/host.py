@@ -52,7 +52,7 @@ class ShardedHost(Host):
 
     engine: WatchedEngine
     options: ShardOptions
-    commands: bytes  # that its program reads, for handshakes; b"" in most runs
+    commands: bytes  # that its program reads, for handshakes; b"" in runs without an upgrade
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> WatchedEngine:
         """Return an engine for the catalog's group and all shards on the disk."""
