@@ -624,7 +624,7 @@ def make_history_id(*sources: int | str) -> int:
 
 def _are_many_puts(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
     """Return whether `operations` fill a step and are all of the type Put."""
-    return len(operations) >= _BULK_PUTS and set(map(type, operations)) == {Put}
+    return len(operations) >= _BULK_PUTS and _ONLY_PUTS.issuperset(map(type, operations))
 
 
 def _returning(result: Any, steps: Steps) -> Steps:

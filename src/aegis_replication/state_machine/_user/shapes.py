@@ -278,12 +278,7 @@ class CompletingCodec(Codec):
 
     def restored(self, data: bytes) -> Any:
         """Return the value that `encode` wrote, with all fields set."""
-        try:
-            value = self._decode(data)
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise TypeError(str(error)) from None
-        if self.shape.has_text_set:
-            value = in_order(value)
+        value = self.in_order(self.decode(data))
         if self.shape.has_defaults:
             set_defaults(value)
         return value
