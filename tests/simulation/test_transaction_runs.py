@@ -45,3 +45,9 @@ def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> Non
 def test_transactions_over_one_shard_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="2 or more"):
         run(0, shards=1, transactions=True)
+
+
+@pytest.mark.long
+def test_an_unanswered_write_that_a_split_refused_is_not_taken_as_applied() -> None:
+    """The history of this seed is too expensive to search, so the order of the log is its witness."""
+    assert not run(75, transactions=True).failures

@@ -4,11 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, Cluster, LocalCluster
+from aegis_replication._core.leases.recipes import Recipe
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -143,6 +145,34 @@ async def test_a_lock_is_fair_and_waiters_that_give_up_leave_nothing(cluster: Lo
     await asyncio.wait(tasks)
 
     assert (order, await db.count()) == ([0, 2, 3], 0)
+
+
+@story()
+async def test_a_lock_is_acquired_if_its_write_overtakes_the_grant(cluster: LocalCluster, db: Client) -> None:
+    cover = aegis.Lease._cover
+
+    async def late(lease: aegis.Lease, key: bytes) -> None:
+        await asyncio.sleep(0.1)
+        await cover(lease, key)
+
+    with patch.object(aegis.Lease, "_cover", late):
+        async with db.lock("job") as held:
+            assert await db.batch().fence(held).put("k", "1").commit()
+
+
+@story()
+async def test_a_client_queues_at_once_only_while_a_lock_has_waiters(cluster: LocalCluster, db: Client) -> None:
+    async def acquire(times: int) -> None:
+        for _ in range(times):
+            async with db.lock("job"):
+                await asyncio.sleep(0.1)
+
+    with patch.object(Recipe, "acquire", autospec=True, side_effect=Recipe.acquire) as recipe:
+        await asyncio.gather(*[acquire(3) for _ in range(4)])
+        await acquire(1)
+
+    *shared, alone = [call.kwargs["is_contended"] for call in recipe.call_args_list]
+    assert (shared[0], shared[-1], alone) == (False, True, False)
 
 
 @story()
