@@ -285,11 +285,12 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     raft.tick(start)
     for peer in "bc":
         raft.step(peer, AppendReply(raft.term, 0, 0))
-    raft.tick(start + 149)
-    assert raft.is_leader
+    for elapsed_ms in range(50, 300, 50):
+        raft.tick(start + elapsed_ms)
+    assert raft.is_leader, "it stepped down before the maximum election timeout"
 
     raft.step("b", AppendReply(raft.term, 0, 0))
-    raft.tick(start + 199)
+    raft.tick(start + 300)
 
     assert (raft.role, raft.leader) == ("follower", None)
     assert "no contact with a majority" in raft.take_output().changes[-1].why
@@ -325,7 +326,7 @@ def test_learners_do_not_keep_a_leader_leading() -> None:
     """Thesis §6.2: heartbeats to a majority of its cluster; learners are not counted."""
     raft = replicating(voters="abc", learners="xy")
 
-    for _ in range(3):
+    for _ in range(6):
         time_out(raft)
         for peer in "xy":
             raft.step(peer, AppendReply(raft.term, 0, 0))

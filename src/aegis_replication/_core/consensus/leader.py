@@ -390,13 +390,15 @@ class Leader(Role):
             return f"its disk has not finished a write for {stuck_ms:.0f} ms"
         if not (state.config.check_quorum or self._is_refused):
             return None
+        # The maximum timeout, because a pause of the followers that is shorter need not cause an election.
+        timeout_ms = state.config.election_timeout_max_ms
         # Followers have had since the last heartbeat but one to answer.
-        least = min(state.now_ms - state.config.election_timeout_min_ms, self._heartbeats_ms[0])
+        least = min(state.now_ms - timeout_ms, self._heartbeats_ms[0])
         heard = {peer for peer, progress in self.replication.progress.items() if progress.heard_ms > least}
         configuration = state.configurations.current
         if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):
             return None
-        return f"no contact with a majority for {state.config.election_timeout_min_ms:.0f} ms"
+        return f"no contact with a majority for {timeout_ms:.0f} ms"
 
     def on_refused(self) -> None:
         """Enforce the quorum check from now on, because a peer has refused this leader's connection.
