@@ -15,6 +15,7 @@ from aegis_replication._core.replica.events import Event, Persisted, Requested, 
 from aegis_replication.log import LogWrite
 
 _PASSES: Final = 4  # over the effects in one turn: a write, its flush, the commit and the replies need three
+_TURN_MS: Final = 10.0  # after which a turn leaves further work to the next one, so that heartbeats are not delayed
 _REQUESTS_AT_ONCE: Final = 256  # between two looks at the clock
 
 
@@ -124,7 +125,9 @@ class Turn:
                 if not host.write(effects.writes):
                     return
                 self.on_persisted(effects.writes)
-            elif not engine.has_more and engine.objects is None:  # objects may have a deadline that is due already
+                continue
+            may_have_more = engine.has_more or engine.objects is not None  # objects may have a deadline that is due
+            if not may_have_more or host.now_ms() > engine.now_ms + _TURN_MS:
                 return
 
     def on_persisted(self, writes: Sequence[LogWrite]) -> None:

@@ -1,6 +1,7 @@
 """The initial state and resource limits of a replica."""
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
@@ -11,6 +12,8 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import RecoveredGroup
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Machine
+
+_DISK_COMMANDS: Final = 128
 
 
 class ReplicaLimits(msgspec.Struct, frozen=True):
@@ -24,12 +27,16 @@ class ReplicaLimits(msgspec.Struct, frozen=True):
     waiting_read_bytes: int = 16 * 1024 * 1024
     chunk_bytes: int = 240 * 1024  # of a snapshot in one message, so that it fits into one packet
     restore_pieces: int = 2  # of a snapshot that the machine takes in per turn
-    apply_commands: int = 2000  # applied in one turn; the others wait for the next, so that heartbeats are never late
+    apply_commands: int = 2000  # after this many, applying pauses at the end of the entry, so heartbeats can be sent
     compare_every_ms: float = 5_000.0  # shortest pause between comparisons of the replicas' states; infinite: none
 
     def on_disk(self) -> "ReplicaLimits":
-        """Return the limits for a replica with the disk store, whose writes take several times as long."""
-        return msgspec.structs.replace(self, apply_commands=min(self.apply_commands, 250))
+        """Return the limits for a replica with the disk store, where a write takes 0.1 ms if the caches are cold."""
+        return msgspec.structs.replace(
+            self,
+            frame_commands=min(self.frame_commands, _DISK_COMMANDS),
+            apply_commands=min(self.apply_commands, _DISK_COMMANDS),
+        )
 
 
 class GroupSpec(msgspec.Struct):

@@ -1,0 +1,44 @@
+"""A turn ends early if applying entries is slow, so that the node can send heartbeats and read its sockets."""
+
+import pytest
+
+from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.replica.spec import ReplicaLimits
+from tests.support.engines import Engines
+
+
+class SlowHost:
+    """A host whose clock advances by `pass_ms` with each pass over the effects."""
+
+    def __init__(self, now_ms, pass_ms):
+        self.ms, self.pass_ms, self.passes = now_ms, pass_ms, 0
+
+    def now_ms(self):
+        return self.ms
+
+    def send_messages(self, effects):
+        self.ms, self.passes = self.ms + self.pass_ms, self.passes + 1
+
+    def send_replies(self, replies):
+        pass
+
+
+@pytest.mark.parametrize(("pass_ms", "passes"), [(0.1, 4), (6.0, 2), (25.0, 1)])
+def test_a_long_turn_leaves_the_other_entries_to_the_next(pass_ms, passes):
+    cluster = Engines(["n1"], limits=ReplicaLimits(frame_commands=1, apply_commands=1))
+    engine = cluster.engines[cluster.elect()]
+    for number in range(10):
+        cluster.put("n1", b"k%d" % number, b"v")
+    host = SlowHost(engine.now_ms, pass_ms)
+    turn = Turn(engine, host)
+    turn.on_persisted(engine.take_effects().writes)
+
+    turn.carry_out()
+
+    assert (host.passes, turn.has_more) == (passes, True)
+
+
+def test_entries_on_the_disk_store_are_no_larger_than_what_is_applied_at_once():
+    limits = ReplicaLimits().on_disk()
+
+    assert limits.frame_commands <= limits.apply_commands < ReplicaLimits().apply_commands
